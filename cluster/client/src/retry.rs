@@ -101,7 +101,8 @@ impl Backoff {
     /// Returns the next pause, at most the configured maximum.
     pub(crate) fn pause(&mut self, random: &mut impl rand::Rng) -> Duration {
         let step = self.step.min(self.max);
-        self.step = (step * 2).min(self.max);
+        // A pause is then about a sixth of the wait so far, so a new leader is found soon after its election.
+        self.step = (step + step / 6).min(self.max);
         step.mul_f64(random.random_range(0.5..=1.0))
     }
 }

@@ -58,13 +58,13 @@ fn a_late_read_harms_nobody() {
 }
 
 #[test]
-fn pauses_double_up_to_the_longest_and_are_drawn() {
+fn pauses_grow_up_to_the_longest_and_are_drawn() {
     let config = ClientConfig::default();
     let (mut backoff, mut random) = (Backoff::new(&config), rand::rngs::StdRng::seed_from_u64(1));
     let mut step = config.backoff_min;
-    for _ in 0..20 {
+    for _ in 0..40 {
         let pause = backoff.pause(&mut random);
         assert!(pause >= step / 2 && pause <= step, "{pause:?} of {step:?}");
-        step = (step * 2).min(config.backoff_max);
+        step = (step + step / 6).min(config.backoff_max);
     }
 }
