@@ -91,7 +91,7 @@ impl Default for Config {
             metrics_listen: String::new(),
             spare_chunks: 8,
             open_chunks: 2048,
-            raft_heartbeat_ms: 400,
+            raft_heartbeat_ms: 250,
             election_min_ms: 600,
             election_max_ms: 1000,
             checkpoint_log: "64M".into(),
@@ -278,7 +278,7 @@ mod tests {
         refused(|c| c.election_max_ms = u64::MAX, "election_max_ms");
         refused(|c| c.zone = "z".repeat(256), "zone");
         refused(|c| c.zone = "z1\n".into(), "zone");
-        refused(|c| c.election_min_ms = 300, "election_min_ms");
+        refused(|c| c.election_min_ms = 250, "election_min_ms");
     }
 
     #[test]

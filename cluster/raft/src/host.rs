@@ -30,7 +30,7 @@ use crate::network::intake::Intake;
 use crate::network::peers::{Address, Peers};
 use crate::network::{Factory, beats, receive};
 use crate::places::{self, Places};
-use crate::promise::Promise;
+use crate::promise::{Lease, Promise};
 use crate::pulse;
 use crate::replica::Replica;
 use crate::rounds::Flight;
@@ -70,7 +70,7 @@ pub struct RaftConfig {
     pub heartbeat: Duration,
     /// The shortest election timeout.
     pub election_min: Duration,
-    /// The longest election timeout, which is also the leader's lease.
+    /// A silent leader is replaced after this time, and one whose connection has ended after half of it.
     pub election_max: Duration,
     /// A group is checkpointed when its log since the last checkpoint has more bytes than this.
     pub checkpoint_log_bytes: u64,
@@ -89,7 +89,7 @@ impl RaftConfig {
             dir,
             host,
             identity: Identity::default(),
-            heartbeat: Duration::from_millis(400),
+            heartbeat: Duration::from_millis(250),
             election_min: Duration::from_millis(600),
             election_max: Duration::from_millis(1000),
             checkpoint_log_bytes: 64 << 20,
@@ -227,12 +227,20 @@ async fn watch(
 }
 
 fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
-    let millis = |duration: Duration| duration.as_millis() as u64;
+    let times = [config.heartbeat, config.election_min, config.election_max];
+    if !times.is_sorted_by(|shorter, longer| shorter < longer) {
+        return Err(RaftError::Refused(format!(
+            "raft timings do not fit together, they must grow: {times:?}"
+        )));
+    }
+    // The longest election timeout is the core's lease. Without its ticks, the other two times only limit how long it waits for
+    // answers, so they are as long as it allows.
+    let lease = (Lease::Half.of(config.election_max).as_millis() as u64).max(3);
     let config = Config {
         cluster_name: "spline".to_owned(),
-        heartbeat_interval: millis(config.heartbeat),
-        election_timeout_min: millis(config.election_min),
-        election_timeout_max: millis(config.election_max),
+        heartbeat_interval: lease - 2,
+        election_timeout_min: lease - 1,
+        election_timeout_max: lease,
         max_payload_entries: ENTRIES_MAX,
         replication_lag_threshold: CAUGHT_UP_ENTRIES,
         // `pulse` and `group::checkpoint` decide about checkpoints and purges.
@@ -376,10 +384,10 @@ impl RaftHost {
     pub async fn handle(&self, frame: Frame, replies: &FrameSender) {
         let number = frame.request;
         match Request::from_frame(frame) {
-            Ok((_, Request::Beats(beats))) => {
+            Ok((_, Request::Beats(beats, lease))) => {
                 let reply = {
                     let members = self.0.members.read().unwrap_or_else(PoisonError::into_inner);
-                    beats::receive(&members, &beats)
+                    beats::receive(&members, &beats, lease)
                 };
                 // A full queue means that the peer does not read. It then gets no promise.
                 let _ = replies.try_send(reply.into_frame(number, replies.level()));

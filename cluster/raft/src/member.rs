@@ -17,7 +17,7 @@ use crate::host::HostState;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
-use crate::promise::Promise;
+use crate::promise::{Lease, Promise};
 use crate::replica::Replica;
 use crate::rounds::{self, Proposal};
 use crate::snapshot::Inbound;
@@ -28,16 +28,16 @@ use crate::types::{LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteR
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
     pub(crate) election_min: Duration,
-    /// The longest election timeout, which is also the leader's lease: for this long a follower votes for no
-    /// other node.
+    /// The longest election timeout, and the whole of a [`Lease`].
     pub(crate) lease: Duration,
 }
 
 impl Timing {
     /// How long after the last acknowledged round a leader may read without asking. This is the followers'
-    /// lease, less a tenth because clocks run at different speeds, and a twentieth for scheduling.
+    /// promise, less a tenth because clocks run at different speeds, and a twentieth for scheduling.
     pub(crate) fn read_lease(&self) -> Duration {
-        self.lease - self.lease / 10 - self.lease / 20
+        let promised = Lease::Half.of(self.lease);
+        promised - promised / 10 - promised / 20
     }
 }
 
@@ -121,7 +121,7 @@ impl Member {
 
     /// Answers a heartbeat: whether this replica follows `leader` and has everything that is committed.
     /// `committed` is the index after the last committed entry. An answer of true is a promise.
-    pub(crate) fn hears(&self, leader: LeaderId, committed: u64) -> bool {
+    pub(crate) fn hears(&self, leader: LeaderId, lease: Lease, committed: u64) -> bool {
         if self.stopped.load(Ordering::Acquire) {
             return false;
         }
@@ -130,7 +130,7 @@ impl Member {
             let known = raft.local_committed.as_ref().map_or(0, |id| id.index + 1);
             raft.running_state.is_ok() && known >= committed
         };
-        is_level && self.promise.beat(leader, || self.log.vote())
+        is_level && self.promise.beat(leader, lease, || self.log.vote())
     }
 
     /// Whether leadership of `term` is being handed over. Its lease must then not be used any more.

@@ -20,6 +20,11 @@
 //! whatever its own lease says. If another leader has sent an append meanwhile, that append must not count as a
 //! promise, so it is not acknowledged.
 //!
+//! Each message of a leader says which [`Lease`] it relies on. Half of the lease is enough for this build, so a leader whose
+//! process has died can be replaced after that time. A leader that is only silent gets the whole time (see `pulse`). The core's
+//! own lease is the half. It can not protect a whole one, so an append that asks for that is not acknowledged if any vote or
+//! campaign may have followed it in the core.
+//!
 //! A restart forgets all of this. If the disk says that the replica follows a leader, it therefore starts as if
 //! it had heard from that leader just now. The leader itself may be elected again at any time, because the
 //! lease is its own.
@@ -30,6 +35,25 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::command::NodeId;
 use crate::types::{LeaderId, Vote};
+
+/// How much of the configured lease a leader relies on when it reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lease {
+    /// Leaders of builds that do not say it.
+    Whole,
+    /// Leaders of this build.
+    Half,
+}
+
+impl Lease {
+    /// This part of the `configured` time.
+    pub(crate) fn of(self, configured: Duration) -> Duration {
+        match self {
+            Lease::Whole => configured,
+            Lease::Half => configured / 2,
+        }
+    }
+}
 
 /// One replica's promise.
 pub(crate) struct Promise(Mutex<State>);
@@ -46,8 +70,8 @@ impl Promise {
     }
 
     /// Call this before an append goes to the core, and pass the result to [`Promise::accepted`].
-    pub(crate) fn append_begins(&self) -> Begun {
-        self.state().append_begins()
+    pub(crate) fn append_begins(&self, lease: Lease) -> Begun {
+        self.state().append_begins(lease)
     }
 
     /// The core has accepted an append of `leader`. `begun` is from before the append went to the core;
@@ -59,12 +83,17 @@ impl Promise {
 
     /// Handles a heartbeat of `leader`. Returns true if it renews the promise. `durable` reads the vote on
     /// disk.
-    pub(crate) fn beat(&self, leader: LeaderId, durable: impl FnOnce() -> Option<Vote>) -> bool {
+    pub(crate) fn beat(
+        &self,
+        leader: LeaderId,
+        lease: Lease,
+        durable: impl FnOnce() -> Option<Vote>,
+    ) -> bool {
         let now = Moment::now();
         let mut state = self.state();
         // Read under the lock: a vote that began and ended earlier is on disk by now.
         let durable = durable();
-        state.beat(leader, durable, now)
+        state.beat(leader, lease, durable, now)
     }
 
     /// Whether even a pre-vote for `candidate` must be refused.
@@ -114,15 +143,25 @@ impl Promise {
 
     /// Until when a leader heard in this run counts as alive, if that time is in the future.
     pub(crate) fn quiet_until(&self) -> Option<Moment> {
-        let state = self.state();
-        Some(state.until).filter(|until| state.heard && *until > Moment::now())
+        self.state().quiet_until.filter(|until| *until > Moment::now())
     }
 
-    /// When the promise to another node ends or has ended; `None` if there is none.
-    pub(crate) fn to_others(&self, me: NodeId) -> Option<Moment> {
+    /// The promise to another node, which may have ended; `None` if there is none.
+    pub(crate) fn to_other(&self, me: NodeId) -> Option<Given> {
         let state = self.state();
-        state.leader.filter(|leader| leader.node_id != me.0).map(|_| state.until)
+        let leader = NodeId(state.leader?.node_id);
+        let quiet_until = state.quiet_until.map_or(state.until, |quiet| quiet.max(state.until));
+        (leader != me).then_some(Given { leader, until: state.until, quiet_until })
     }
+}
+
+/// A promise to a leader.
+pub(crate) struct Given {
+    pub(crate) leader: NodeId,
+    /// Until when no other node gets a vote.
+    pub(crate) until: Moment,
+    /// Until when the leader's silence alone is no reason to replace it.
+    pub(crate) quiet_until: Moment,
 }
 
 /// How many campaigns this replica has asked for.
@@ -133,6 +172,10 @@ pub(crate) struct Campaigns(u64);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Begun {
     campaigns: Campaigns,
+    /// What the append asks for.
+    lease: Lease,
+    /// Requests for votes that the core had answered by then.
+    votes_answered: u64,
     /// Forced votes that the core had answered by then.
     forced: u64,
 }
@@ -144,15 +187,16 @@ struct State {
     leader: Option<LeaderId>,
     /// Until when no other node gets a vote.
     until: Moment,
-    /// Whether a leader was heard in this run.
-    heard: bool,
+    /// A whole lease after a leader was last heard in this run.
+    quiet_until: Option<Moment>,
     /// Whether the core follows `leader`, and no campaign was asked for since.
     follows: bool,
     campaigns: Campaigns,
     /// The last leader that was heard to hand over its leadership.
     released: Option<LeaderId>,
-    /// Requests for votes that the core has not answered.
+    /// Requests for votes that the core has not answered, and that it has.
     votes: u64,
+    votes_answered: u64,
     /// Forced votes that were let into the core, and how many of those it has answered.
     forced: u64,
     forced_answered: u64,
@@ -166,22 +210,35 @@ impl State {
             lease,
             leader,
             until: now + lease,
-            heard: false,
+            quiet_until: None,
             follows: false,
             campaigns,
             released: None,
             votes: 0,
+            votes_answered: 0,
             forced: 0,
             forced_answered: 0,
         }
     }
 
-    fn append_begins(&self) -> Begun {
-        Begun { campaigns: self.campaigns, forced: self.forced_answered }
+    fn append_begins(&self, lease: Lease) -> Begun {
+        Begun {
+            campaigns: self.campaigns,
+            lease,
+            votes_answered: self.votes_answered,
+            forced: self.forced_answered,
+        }
     }
 
     fn accepted(&mut self, leader: LeaderId, matched: bool, begun: Begun, now: Moment) -> bool {
-        let is_safe = self.forced == begun.forced;
+        let is_safe = match begun.lease {
+            Lease::Half => self.forced == begun.forced,
+            Lease::Whole => {
+                self.votes == 0
+                    && self.votes_answered == begun.votes_answered
+                    && self.campaigns == begun.campaigns
+            }
+        };
         // The answer to an older leader's message may come late. The promise to the newer leader stands.
         if self.leader.is_some_and(|newest| rank(newest) > rank(leader)) {
             return false;
@@ -190,19 +247,23 @@ impl State {
             self.follows = false;
         }
         self.leader = Some(leader);
-        self.heard = true;
-        self.until = self.until.max(now + self.lease);
+        self.renew(begun.lease, now);
         self.follows |= matched && begun.campaigns == self.campaigns;
         is_safe
     }
 
-    fn beat(&mut self, leader: LeaderId, durable: Option<Vote>, now: Moment) -> bool {
+    fn beat(&mut self, leader: LeaderId, lease: Lease, durable: Option<Vote>, now: Moment) -> bool {
         let is_ours = self.leader == Some(leader) && self.follows && self.votes == 0;
         let is_durable = durable.is_some_and(|vote| vote.committed && vote.leader_id == leader);
         if is_ours && is_durable {
-            self.until = self.until.max(now + self.lease);
+            self.renew(lease, now);
         }
         is_ours && is_durable
+    }
+
+    fn renew(&mut self, lease: Lease, now: Moment) {
+        self.until = self.until.max(now + lease.of(self.lease));
+        self.quiet_until = self.quiet_until.max(Some(now + self.lease));
     }
 
     fn withholds(&self, candidate: NodeId, now: Moment) -> bool {
@@ -227,6 +288,7 @@ impl State {
 
     fn vote_ended(&mut self, forced: bool) {
         self.votes -= 1;
+        self.votes_answered += 1;
         self.forced_answered += u64::from(forced);
     }
 

@@ -6,8 +6,9 @@
 //! The task sleeps until something is due: the next heartbeat, the end of a follower's lease, the next check of
 //! a group without a leader.
 //!
-//! A replica asks for an election as soon as the leader's lease has ended; earlier the peers would refuse. The
-//! group's preferred node asks first, and only while a majority can be reached. After a start, a group whose
+//! A replica asks for an election when its leader has been silent for a whole lease. If the connection to the leader has
+//! ended too, as after the death of its process, the replica asks as soon as its promise has ended; earlier the peers would
+//! refuse. The group's preferred node asks first, and only while a majority can be reached. After a start, a group whose
 //! last vote made this node the leader asks at once.
 
 use std::collections::{BTreeSet, HashMap};
@@ -105,8 +106,12 @@ impl Clock {
                 Look::Leader => leads = true,
                 Look::Later(due) => next = next.min(due),
                 Look::Voter { voters, candidate } => {
+                    let due = deadline(host, member, &voters);
                     next = next.min(now + LOOK_EVERY);
-                    stand(host, member, now, &voters, candidate);
+                    if now < due {
+                        next = next.min(due);
+                    }
+                    stand(host, member, now, due, &voters, candidate);
                 }
             }
         }
@@ -168,8 +173,11 @@ fn look(member: &Member, now: Moment) -> Look {
         return Look::Leader;
     }
     // The common case: the leader was heard recently. Decided without an allocation.
-    if let Some(until) = member.promise.quiet_until() {
-        return Look::Later(until);
+    if let Some(given) = member.promise.to_other(member.node)
+        && now < given.until
+        && member.promise.quiet_until().is_some()
+    {
+        return Look::Later(given.until);
     }
     let voters: Vec<NodeId> = raft.membership_config.voter_ids().map(NodeId).collect();
     match voters.contains(&member.node) {
@@ -205,7 +213,7 @@ fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
 }
 
 /// Stands for election if it is time.
-fn stand(host: &HostState, member: &Member, now: Moment, voters: &[NodeId], candidate: bool) {
+fn stand(host: &HostState, member: &Member, now: Moment, due: Moment, voters: &[NodeId], candidate: bool) {
     if voters == [member.node] {
         return stand_alone(member, now);
     }
@@ -216,8 +224,7 @@ fn stand(host: &HostState, member: &Member, now: Moment, voters: &[NodeId], cand
         up += usize::from(peer.is_up());
         peer.warm();
     }
-    let is_due = now >= deadline(member, voters);
-    if is_due && up * 2 > voters.len() && may_retry(member, now) {
+    if now >= due && up * 2 > voters.len() && may_retry(member, now) {
         let pause = if candidate { member.timing.election_min } else { RETRY };
         set_retry(member, now + pause + RANK_STEP * rank(member, voters));
         tracing::debug!(group = %member.id, candidate, "standing for election");
@@ -258,12 +265,14 @@ fn set_retry(member: &Member, at: Moment) {
 
 /// When this replica may stand for election: after the end of the lease that it knows of, in the group's order
 /// of preference.
-fn deadline(member: &Member, voters: &[NodeId]) -> Moment {
-    let step = RANK_STEP * rank(member, voters);
-    match member.promise.to_others(member.node) {
-        Some(end) => end + LEASE_SLACK + step,
-        None => member.started + step,
-    }
+fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
+    let Some(given) = member.promise.to_other(member.node) else {
+        return member.started + RANK_STEP * rank(member, voters);
+    };
+    let end = if host.peers.peer(given.leader.host()).is_up() { given.quiet_until } else { given.until };
+    // Nobody waits for the turn of the leader that is missed.
+    let others: Vec<_> = voters.iter().copied().filter(|voter| *voter != given.leader).collect();
+    end + LEASE_SLACK + RANK_STEP * rank(member, &others)
 }
 
 /// This node's place in the group's order of preference. Each group rotates the order, so that leaders spread

@@ -11,6 +11,8 @@
 //! - Append's body: vote | optional previous position | optional commit | first index u64 | entries u32 {
 //!   header u32 | meta u32 | payload u32 } … Its payload: all entry headers, then all command metas, then the
 //!   command payloads, each in order.
+//! - Beats and appends may end with a byte 1: their leader relies on half of the lease. Builds that do not know the byte ignore
+//!   it, and promise the whole lease.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use spline_types::{Level, Versions};
@@ -21,6 +23,7 @@ use super::{
     put_vote, stored,
 };
 use crate::command::{GroupId, LogCommand, NodeId};
+use crate::promise::Lease;
 use crate::types::{
     AppendRequest, Entry, LeaderId, SnapshotMeta, TransferRequest, Vote, VoteRequest, VoteResponse,
 };
@@ -63,7 +66,7 @@ pub(crate) struct Beat {
 /// A request to one group of a peer, or heartbeats for many.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    Append(AppendRequest),
+    Append(AppendRequest, Lease),
     /// `handed_over` is the leader that asked for this vote by handing over its leadership. openraft's own flag
     /// is not sent.
     Vote {
@@ -86,7 +89,7 @@ pub(crate) enum Request {
     SnapshotFinish {
         session: u64,
     },
-    Beats(Vec<Beat>),
+    Beats(Vec<Beat>, Lease),
 }
 
 /// A peer's answer.
@@ -124,7 +127,10 @@ impl Request {
         meta.put_u64_le(to.node.0);
         let mut payload = Vec::new();
         match self {
-            Request::Append(append) => put_append(&mut meta, &mut payload, append, level),
+            Request::Append(append, lease) => {
+                put_append(&mut meta, &mut payload, append, level);
+                put_lease(&mut meta, lease);
+            }
             Request::Vote { request, handed_over } => {
                 put_candidacy(&mut meta, &request);
                 put_optional_leader(&mut meta, handed_over);
@@ -148,7 +154,8 @@ impl Request {
                 payload.push(data);
             }
             Request::SnapshotFinish { session } => meta.put_u64_le(session),
-            Request::Beats(beats) => {
+            Request::Beats(beats, lease) => {
+                put_lease(&mut meta, lease);
                 let mut bytes = BytesMut::with_capacity(beats.len() * BEAT_BYTES);
                 for beat in beats {
                     bytes.put_u32_le(beat.to.group.0);
@@ -165,14 +172,14 @@ impl Request {
 
     fn number(&self) -> u8 {
         match self {
-            Request::Append(_) => 1,
+            Request::Append(..) => 1,
             Request::Vote { .. } => 2,
             Request::PreVote(_) => 3,
             Request::Transfer(_) => 4,
             Request::SnapshotBegin { .. } => 5,
             Request::SnapshotItem { .. } => 6,
             Request::SnapshotFinish { .. } => 7,
-            Request::Beats(_) => 8,
+            Request::Beats(..) => 8,
         }
     }
 
@@ -185,7 +192,7 @@ impl Request {
         let to = to(&mut reader)?;
         let payload = frame.into_payload();
         let request = match number {
-            1 => Request::Append(append(&mut reader, payload)?),
+            1 => Request::Append(append(&mut reader, payload)?, lease(&reader)),
             2 => {
                 let request = candidacy(&mut reader)?;
                 Request::Vote { request, handed_over: reader.optional_leader()? }
@@ -209,11 +216,21 @@ impl Request {
                 Request::SnapshotItem { session, item, data: payload }
             }
             7 => Request::SnapshotFinish { session: reader.u64("session")? },
-            8 => Request::Beats(beats(&payload)?),
+            8 => Request::Beats(beats(&payload)?, lease(&reader)),
             value => return Err(DecodeError::Value { what: "message", value: value.into() }),
         };
         Ok((to, request))
     }
+}
+
+fn put_lease(meta: &mut BytesMut, lease: Lease) {
+    if lease == Lease::Half {
+        meta.put_u8(1);
+    }
+}
+
+fn lease(rest: &Reader<'_>) -> Lease {
+    if rest.0.first() == Some(&1) { Lease::Half } else { Lease::Whole }
 }
 
 fn to(reader: &mut Reader<'_>) -> Result<To, DecodeError> {

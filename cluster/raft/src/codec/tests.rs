@@ -7,6 +7,7 @@ use spline_wire::{Frame, Kind};
 use super::message::{Beat, Reply, Request, To};
 use super::*;
 use crate::command::{GroupId, NodeId};
+use crate::promise::Lease;
 use crate::types::{AppendRequest, SnapshotMeta, TransferRequest, VoteRequest, VoteResponse};
 
 const LEVEL: Level = Level::NAMED;
@@ -73,7 +74,7 @@ fn append() -> AppendRequest {
 
 #[test]
 fn golden_append() {
-    let frame = Request::Append(append()).into_frame(TO, 3, LEVEL);
+    let frame = Request::Append(append(), Lease::Whole).into_frame(TO, 3, LEVEL);
     assert_eq!((frame.kind, frame.request), (Kind::RaftRequest, 3));
     let head = format!("0301{}{}{}{}01", le4(7), le(TO.node.0), le(5), le(2));
     let positions = format!("01{}{}{}00", le(4), le(1), le(8));
@@ -102,7 +103,7 @@ fn golden_vote_messages() {
 
 #[test]
 fn golden_beats() {
-    let request = Request::Beats(vec![beat(7, 5, 0), beat(9, 6, 300)]);
+    let request = Request::Beats(vec![beat(7, 5, 0), beat(9, 6, 300)], Lease::Whole);
     let frame = request.into_frame(To::default(), 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0308{}{}", le4(0), le(0)));
     let replicas = le(TO.node.0) + &le(2);
@@ -110,6 +111,18 @@ fn golden_beats() {
     assert_eq!(hex(&frame.into_payload()), beats);
     let reply = Reply::Heard { refused: vec![1] }.into_frame(1, LEVEL);
     assert_eq!((hex(&reply.meta), hex(&reply.into_payload())), ("030a".to_owned(), le4(1)));
+}
+
+#[test]
+fn half_a_lease_is_one_more_byte() {
+    let kinds: [fn(Lease) -> Request; 2] =
+        [|lease| Request::Append(append(), lease), |lease| Request::Beats(vec![beat(7, 5, 0)], lease)];
+    for kind in kinds {
+        let [whole, half] = [Lease::Whole, Lease::Half].map(|lease| kind(lease).into_frame(TO, 1, LEVEL));
+        assert_eq!(hex(&half.meta), hex(&whole.meta) + "01");
+        let (_, back) = Request::from_frame(half).unwrap();
+        assert!(matches!(back, Request::Append(_, Lease::Half) | Request::Beats(_, Lease::Half)), "{back:?}");
+    }
 }
 
 fn beat(group: u32, term: u64, committed: u64) -> Beat {
@@ -123,7 +136,7 @@ fn requests() -> Vec<Request> {
     };
     let manifest = Bytes::from_static(b"manifest");
     vec![
-        Request::Append(append()),
+        Request::Append(append(), Lease::Whole),
         Request::Vote {
             request: VoteRequest::new(vote(6, 3), None),
             handed_over: Some(vote(5, 2).leader_id),
@@ -133,7 +146,7 @@ fn requests() -> Vec<Request> {
         Request::SnapshotBegin { vote: vote(6, 3), session: 77, meta, manifest },
         Request::SnapshotItem { session: 77, item: 4, data: Bytes::from_static(b"data") },
         Request::SnapshotFinish { session: 77 },
-        Request::Beats(vec![beat(7, 5, 0), beat(9, 6, 300)]),
+        Request::Beats(vec![beat(7, 5, 0), beat(9, 6, 300)], Lease::Whole),
     ]
 }
 
@@ -175,7 +188,7 @@ fn unknown_versions_are_named() {
 fn a_gap_between_previous_and_first_entry_is_refused() {
     let mut gap = append();
     gap.prev_log_id = Some(id(4, 1, 6));
-    let refused = Request::from_frame(Request::Append(gap).into_frame(TO, 1, LEVEL));
+    let refused = Request::from_frame(Request::Append(gap, Lease::Whole).into_frame(TO, 1, LEVEL));
     assert!(matches!(refused, Err(DecodeError::Value { what: "first index", value: 9 })));
 }
 

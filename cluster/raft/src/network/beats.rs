@@ -16,6 +16,7 @@ use crate::clock::Moment;
 use crate::codec::message::{BEATS_MAX, Beat, Reply, Request, To};
 use crate::command::GroupId;
 use crate::member::Member;
+use crate::promise::Lease;
 use crate::pulse::poke;
 use crate::types::LeaderId;
 
@@ -39,7 +40,7 @@ pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
         let beats = led.iter().map(|led| led.beat).collect();
         let begun = Moment::now();
         let lately = begun.before(HEARD_LATELY);
-        let reply = link.call(To::default(), Request::Beats(beats), limit).await;
+        let reply = link.call(To::default(), Request::Beats(beats, Lease::Half), limit).await;
         let refused: HashSet<u32> = match reply {
             Ok(Reply::Heard { refused }) => refused.into_iter().collect(),
             // The peer does not know heartbeats of this kind.
@@ -62,7 +63,7 @@ pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
 pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
     if let Ok(link) = peer.link().await {
         // The answer has no content, because no heartbeats were sent.
-        let _ = link.call(To::default(), Request::Beats(Vec::new()), limit).await;
+        let _ = link.call(To::default(), Request::Beats(Vec::new(), Lease::Half), limit).await;
     }
 }
 
@@ -71,10 +72,10 @@ fn leader_of(beat: &Beat) -> LeaderId {
 }
 
 /// Answers heartbeats that leaders send to the groups in `members`.
-pub(crate) fn receive(members: &HashMap<GroupId, Arc<Member>>, beats: &[Beat]) -> Reply {
+pub(crate) fn receive(members: &HashMap<GroupId, Arc<Member>>, beats: &[Beat], lease: Lease) -> Reply {
     let is_heard = |beat: &Beat| {
         let member = members.get(&beat.to.group).filter(|member| member.node == beat.to.node);
-        member.is_some_and(|member| member.hears(leader_of(beat), beat.committed))
+        member.is_some_and(|member| member.hears(leader_of(beat), lease, beat.committed))
     };
     let refused = (0..).zip(beats).filter(|(_, beat)| !is_heard(beat)).map(|(position, _)| position);
     Reply::Heard { refused: refused.collect() }

@@ -34,7 +34,7 @@ impl Intake {
     /// Counts `request` until its reply is queued. Returns `None` if there is no room now.
     pub(crate) fn take(self: &Arc<Self>, member: &Arc<Member>, request: &Request) -> Option<Taken> {
         let bytes = match request {
-            Request::Append(append) => append.entries.iter().map(cost).sum(),
+            Request::Append(append, _) => append.entries.iter().map(cost).sum(),
             _ => 0,
         };
         // Counted first, and given back on drop if it was too much. Otherwise two requests at once could both

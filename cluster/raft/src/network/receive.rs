@@ -31,7 +31,7 @@ pub(crate) fn dispatch(
             &replies,
         );
     };
-    let is_append = matches!(request, Request::Append(_));
+    let is_append = matches!(request, Request::Append(..));
     // Unconstrained, because the first poll must reach the group's queue however busy this task has been.
     let mut work = Box::pin(tokio::task::unconstrained(async move {
         let reply = carry_out(&member, request).await;
@@ -61,10 +61,10 @@ fn poll_once<F: Future<Output = ()>>(work: Pin<&mut F>) -> bool {
 
 async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
     match request {
-        Request::Append(append) => {
+        Request::Append(append, lease) => {
             member.metrics.appends_received.inc();
             let leader = append.vote.leader_id;
-            let begun = member.promise.append_begins();
+            let begun = member.promise.append_begins(lease);
             let answer = member.replica.append(append).await;
             match answer {
                 Ok(AppendEntriesResponse::Success) => match member.promise.accepted(leader, true, begun) {
@@ -99,7 +99,7 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
         }
         Request::SnapshotFinish { session } => member.inbound.finish(member, session).await,
         // `host` passes these to `beats`, because they are for a whole host.
-        Request::Beats(_) => Reply::Refused("heartbeats are for a host, not for a group".to_owned()),
+        Request::Beats(..) => Reply::Refused("heartbeats are for a host, not for a group".to_owned()),
     }
 }
 

@@ -25,6 +25,7 @@ use super::{broken, unexpected, unreachable};
 use crate::clock::Moment;
 use crate::codec::message::{Reply, Request, To};
 use crate::metrics::Metrics;
+use crate::promise::Lease;
 use crate::types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command_bytes};
 
 /// Most unanswered messages of one stream. This fills a slow link even with small entries.
@@ -209,7 +210,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         let bytes = append.entries.iter().map(command_bytes).sum();
         self.metrics.appends_sent.inc();
         self.metrics.entries_sent.inc_by(append.entries.len() as u64);
-        let request = self.link.send(self.to, Request::Append(append), &self.reply_to).await?;
+        let request = self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to).await?;
         self.bytes += bytes;
         let sent_at = Instant::now();
         self.sent.push_back(Sent { request, leader, begun, sent_at, previous, last, bytes, reply: None });

@@ -20,7 +20,7 @@ fn committed(leader: LeaderId) -> Option<Vote> {
 /// A replica that follows `leader(5, 1)` since `start`.
 fn follower(start: Moment) -> State {
     let mut state = State::new(LEASE, None, start);
-    let begun = state.append_begins();
+    let begun = state.append_begins(Lease::Whole);
     assert!(state.accepted(leader(5, 1), true, begun, start));
     state
 }
@@ -30,13 +30,19 @@ fn a_beat_renews_the_promise_to_the_leader_on_disk_alone() {
     let start = Moment::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut state = follower(start);
-    assert!(!state.beat(leader(5, 1), None, at(1)), "no vote on disk");
-    assert!(!state.beat(leader(5, 1), committed(leader(6, 2)), at(1)), "a newer vote on disk");
+    assert!(!state.beat(leader(5, 1), Lease::Whole, None, at(1)), "no vote on disk");
+    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(6, 2)), at(1)), "a newer vote on disk");
     let candidate = Some(Vote { leader_id: leader(5, 1), committed: false });
-    assert!(!state.beat(leader(5, 1), candidate, at(1)), "a vote for it, but it did not lead then");
-    assert!(!state.beat(leader(6, 1), committed(leader(6, 1)), at(1)), "nothing of this term was accepted");
+    assert!(
+        !state.beat(leader(5, 1), Lease::Whole, candidate, at(1)),
+        "a vote for it, but it did not lead then"
+    );
+    assert!(
+        !state.beat(leader(6, 1), Lease::Whole, committed(leader(6, 1)), at(1)),
+        "nothing of this term was accepted"
+    );
     assert!(state.withholds(NodeId(2), at(9)) && !state.withholds(NodeId(2), at(10)));
-    assert!(state.beat(leader(5, 1), committed(leader(5, 1)), at(9)));
+    assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), at(9)));
     assert!(state.withholds(NodeId(2), at(18)) && !state.withholds(NodeId(2), at(19)));
     assert!(!state.withholds(NodeId(1), at(10)), "the lease is the leader's own");
 }
@@ -48,12 +54,12 @@ fn no_beat_is_accepted_while_a_vote_is_in_the_core() {
     let mut state = follower(start);
     assert!(!state.vote_begins(NodeId(2), None, false, start));
     assert!(state.vote_begins(NodeId(2), None, false, late));
-    assert!(!state.beat(leader(5, 1), committed(leader(5, 1)), late), "it may be granted");
+    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late), "it may be granted");
     state.vote_ended(false);
-    assert!(state.beat(leader(5, 1), committed(leader(5, 1)), late), "it was not granted");
+    assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late), "it was not granted");
     assert!(!state.vote_begins(NodeId(2), None, false, late));
     assert!(state.vote_begins(NodeId(2), Some(leader(5, 1)), true, late), "the leader hands over");
-    assert!(!state.beat(leader(5, 1), committed(leader(5, 1)), late));
+    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
 }
 
 #[test]
@@ -78,15 +84,18 @@ fn a_campaign_ends_with_an_append_that_was_begun_after_it() {
     let late = start + LEASE;
     let mut state = follower(start);
     assert!(!state.campaign(NodeId(3), start), "the promise runs");
-    let before = state.append_begins();
+    let before = state.append_begins(Lease::Half);
     assert!(state.campaign(NodeId(3), late));
     state.accepted(leader(5, 1), true, before, late);
-    assert!(!state.beat(leader(5, 1), committed(leader(5, 1)), late), "the core may have taken it before");
-    let after = state.append_begins();
+    assert!(
+        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        "the core may have taken it before"
+    );
+    let after = state.append_begins(Lease::Half);
     state.accepted(leader(5, 1), false, after, late);
-    assert!(!state.beat(leader(5, 1), committed(leader(5, 1)), late), "its log does not match");
+    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late), "its log does not match");
     state.accepted(leader(5, 1), true, after, late);
-    assert!(state.beat(leader(5, 1), committed(leader(5, 1)), late));
+    assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
 }
 
 #[test]
@@ -95,14 +104,14 @@ fn an_append_that_a_forced_vote_may_follow_in_the_core_is_not_acknowledged() {
     let late = start + LEASE;
     let mut state = follower(start);
     // Leader (6, 2) sends an append while a vote in the name of (5, 1) is on its way into the core.
-    let before = state.append_begins();
+    let before = state.append_begins(Lease::Half);
     assert!(state.vote_begins(NodeId(3), Some(leader(5, 1)), true, start));
-    let during = state.append_begins();
+    let during = state.append_begins(Lease::Half);
     assert!(!state.clone().accepted(leader(6, 2), true, before, late));
     state.vote_ended(true);
     assert!(!state.clone().accepted(leader(6, 2), true, before, late));
     assert!(!state.clone().accepted(leader(6, 2), true, during, late));
-    let after = state.append_begins();
+    let after = state.append_begins(Lease::Half);
     assert!(state.accepted(leader(6, 2), true, after, late), "the core has taken it after the vote");
 }
 
@@ -110,11 +119,11 @@ fn an_append_that_a_forced_vote_may_follow_in_the_core_is_not_acknowledged() {
 fn a_late_answer_of_an_older_leader_changes_nothing() {
     let start = Moment::now();
     let mut state = follower(start);
-    let begun = state.append_begins();
+    let begun = state.append_begins(Lease::Half);
     state.accepted(leader(6, 2), true, begun, start);
     assert!(!state.accepted(leader(5, 1), true, begun, start));
     assert!(state.withholds(NodeId(1), start));
-    assert!(state.beat(leader(6, 2), committed(leader(6, 2)), start));
+    assert!(state.beat(leader(6, 2), Lease::Whole, committed(leader(6, 2)), start));
 }
 
 #[test]
@@ -123,10 +132,38 @@ fn a_replica_that_starts_keeps_what_it_may_have_promised() {
     let mut state = State::new(LEASE, committed(leader(5, 1)), start);
     assert!(state.withholds(NodeId(2), start) && !state.withholds(NodeId(1), start));
     assert!(!state.withholds(NodeId(2), start + LEASE));
-    assert!(!state.beat(leader(5, 1), committed(leader(5, 1)), start), "nothing was accepted in this run");
+    assert!(
+        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), start),
+        "nothing was accepted in this run"
+    );
     let candidate = State::new(LEASE, Some(Vote { leader_id: leader(5, 1), committed: false }), start);
     assert!(!candidate.withholds(NodeId(2), start));
     assert!(!State::new(LEASE, None, start).withholds(NodeId(2), start));
+}
+
+#[test]
+fn a_leader_that_asks_for_half_a_lease_counts_as_alive_for_a_whole_one() {
+    let start = Moment::now();
+    let at = |seconds| start + Duration::from_secs(seconds);
+    let mut state = follower(start);
+    assert!(state.beat(leader(5, 1), Lease::Half, committed(leader(5, 1)), at(9)));
+    assert!(state.withholds(NodeId(2), at(13)) && !state.withholds(NodeId(2), at(14)));
+    assert_eq!(state.quiet_until, Some(at(19)));
+}
+
+#[test]
+fn a_whole_lease_is_not_promised_beside_a_vote_or_a_campaign() {
+    let start = Moment::now();
+    let late = start + LEASE;
+    let mut state = follower(start);
+    let begun = state.append_begins(Lease::Whole);
+    let mut standing = state.clone();
+    assert!(standing.campaign(NodeId(3), late));
+    assert!(!standing.accepted(leader(5, 1), true, begun, late));
+    assert!(state.vote_begins(NodeId(2), None, false, late));
+    assert!(!state.clone().accepted(leader(5, 1), true, begun, late));
+    state.vote_ended(false);
+    assert!(!state.accepted(leader(5, 1), true, begun, late));
 }
 
 /// A message in the core's queue.
@@ -158,6 +195,11 @@ struct Core {
 
 const ME: u64 = 3;
 
+/// One leader of the model runs a build that relies on the whole lease.
+fn lease_of(node: u64) -> Lease {
+    if node == 1 { Lease::Whole } else { Lease::Half }
+}
+
 impl Core {
     /// Takes one message. If a node got a vote on disk, returns that node and the leader that handed over to
     /// it.
@@ -168,7 +210,7 @@ impl Core {
                 let vote = Vote { leader_id: leader, committed: true };
                 let known = (rank(self.vote.leader_id), self.vote.committed);
                 if (rank(leader), true) >= known {
-                    (self.vote, self.standing, self.lease_until) = (vote, false, now + LEASE);
+                    (self.vote, self.standing, self.lease_until) = (vote, false, now + Lease::Half.of(LEASE));
                     self.answered.push(message);
                 }
                 None
@@ -247,13 +289,13 @@ proptest! {
             let voted = match event {
                 Event::Append(term, node) => {
                     newest = newest.max((term, node));
-                    core.queue.push_back(Message::Append { leader: leader(term, node), begun: state.append_begins(), at: now });
+                    core.queue.push_back(Message::Append { leader: leader(term, node), begun: state.append_begins(lease_of(node)), at: now });
                     None
                 }
                 Event::Beat(term, node) => {
-                    if state.beat(leader(term, node), Some(core.vote), now) {
+                    if state.beat(leader(term, node), lease_of(node), Some(core.vote), now) {
                         prop_assert_eq!(core.vote, Vote { leader_id: leader(term, node), committed: true });
-                        given.push((leader(term, node), now + LEASE));
+                        given.push((leader(term, node), now + lease_of(node).of(LEASE)));
                     }
                     None
                 }
@@ -277,7 +319,7 @@ proptest! {
                         match core.answered.remove(at) {
                             Message::Append { leader, begun, at } => {
                                 if state.accepted(leader, true, begun, now) {
-                                    given.push((leader, at + LEASE));
+                                    given.push((leader, at + begun.lease.of(LEASE)));
                                 }
                             }
                             Message::Vote { handed_over, .. } => state.vote_ended(handed_over.is_some()),

@@ -63,7 +63,7 @@ impl Peer {
         };
         let (number, waited) = (frame.request, self.begun.elapsed());
         match Request::from_frame(frame).expect("readable").1 {
-            Request::Append(append) => (number, append, waited),
+            Request::Append(append, _) => (number, append, waited),
             other => panic!("not an append: {other:?}"),
         }
     }
