@@ -12,6 +12,7 @@ pub mod asking;
 pub mod ceph;
 pub mod cpu;
 pub mod exports;
+pub mod failover;
 pub mod fio;
 pub mod floor;
 pub mod guest;

@@ -141,6 +141,9 @@ fn main() -> anyhow::Result<()> {
         let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
         text += &replicated::section(&args.workload, &run)?;
     }
+    if wanted("failover") {
+        text += &spline_bench::failover::table(args.upgrades)?;
+    }
     if wanted("upgrade") {
         text += &upgrade::table(args.volumes, args.upgrades, &args.workload)?;
     }
