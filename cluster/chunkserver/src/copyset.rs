@@ -241,8 +241,8 @@ impl Copyset {
         if full.is_empty() {
             return false;
         }
-        let GroupStatus { voters, learners, .. } = self.group.status();
-        voters.into_iter().chain(learners).map(chunkserver_of).any(|member| full.contains(&member))
+        // A replica that is being added does not count: if its disk is full, it is given up.
+        self.group.status().voters.into_iter().map(chunkserver_of).any(|member| full.contains(&member))
     }
 
     async fn read(&self, command: ChunkCommand) -> Result<Outcome, Fault> {

@@ -371,6 +371,17 @@ impl Topology {
         self.servers.get(&id).and_then(|server| server.report.as_ref()).map_or(0, |report| report.capacity)
     }
 
+    /// Space that a chunkserver has left, in bytes; 0 if unknown.
+    pub fn free(&self, id: ChunkserverId) -> u64 {
+        let report = self.servers.get(&id).and_then(|server| server.report.as_ref());
+        report.map_or(0, |report| report.capacity.saturating_sub(report.used))
+    }
+
+    /// Stored bytes of a copyset, in one replica.
+    pub fn bytes_of(&self, copyset: CopysetId) -> u64 {
+        self.usage.get(&copyset).map_or(0, |volumes| volumes.values().sum())
+    }
+
     /// The leader of a copyset, if it is known and up.
     pub fn leader(&self, copyset: CopysetId, now: Instant) -> Option<&Leader> {
         self.leaders.get(&copyset).filter(|leader| self.is_up(leader.chunkserver, now))

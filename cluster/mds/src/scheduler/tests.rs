@@ -9,7 +9,7 @@ const LIMITS: Limits = Limits { operators_max: 4, rebuild_after: Duration::from_
 fn server(zone: &str, state: ServerState, silent_s: u64) -> ServerView {
     let up_for = if state == ServerState::Up { Duration::from_secs(60) } else { Duration::ZERO };
     let silent_for = Duration::from_secs(silent_s);
-    ServerView { zone: zone.into(), state, silent_for, up_for, full: false, missed_by: 0 }
+    ServerView { zone: zone.into(), state, silent_for, up_for, full: false, free: 100, missed_by: 0 }
 }
 
 fn id(raw: u32) -> ChunkserverId {
@@ -20,6 +20,7 @@ fn copyset(raw: u32, members: &[u32], leader: Option<u32>) -> CopysetView {
     let members = members.iter().copied().map(ChunkserverId::new).collect();
     CopysetView {
         id: CopysetId::new(raw),
+        bytes: 1,
         members,
         leader: leader.map(ChunkserverId::new),
         out_of_reach: vec![],
@@ -178,4 +179,32 @@ fn a_full_chunkserver_is_not_handed_leadership() {
         view.servers.insert(id(raw), ServerView { full: true, ..server("b", ServerState::Up, 0) });
     }
     assert_eq!(plan(&view, LIMITS), []);
+}
+
+#[test]
+fn a_newcomer_that_fills_up_or_stays_down_is_given_up() {
+    let mut view = view(1);
+    view.copysets[0].replacing =
+        Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
+    view.servers.insert(id(4), server("c", ServerState::Down, 59));
+    assert_eq!(plan(&view, LIMITS), []);
+    for newcomer in
+        [server("c", ServerState::Down, 60), ServerView { full: true, ..server("c", ServerState::Up, 0) }]
+    {
+        view.servers.insert(id(4), newcomer);
+        assert_eq!(plan(&view, LIMITS), [Operator::Abort { copyset: CopysetId::new(1), add: id(4) }]);
+    }
+}
+
+#[test]
+fn a_newcomer_gets_only_copysets_that_fit_together() {
+    let mut view = view(4);
+    view.servers.insert(id(3), server("c", ServerState::Gone, 0));
+    for (copyset, bytes) in view.copysets.iter_mut().zip([101, 60, 41, 40]) {
+        (copyset.leader, copyset.bytes) = (Some(id(1)), bytes);
+    }
+    assert_eq!(plan(&view, LIMITS), [replace(2, 4, 3), replace(4, 4, 3)]);
+    view.copysets[1].replacing =
+        Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
+    assert_eq!(plan(&view, LIMITS), [replace(4, 4, 3)]);
 }

@@ -30,6 +30,8 @@ pub struct ServerView {
     pub up_for: Duration,
     /// It has no room for another chunk.
     pub full: bool,
+    /// Bytes that chunks may still take.
+    pub free: u64,
     /// How many others can not reach it.
     pub missed_by: usize,
 }
@@ -39,6 +41,8 @@ pub struct ServerView {
 pub struct CopysetView {
     /// The copyset.
     pub id: CopysetId,
+    /// Bytes that a replica takes.
+    pub bytes: u64,
     /// The raft voters.
     pub members: Vec<ChunkserverId>,
     /// The leader, if it is known and up.
@@ -79,6 +83,7 @@ impl View {
                 silent_for: topology.silent_for(server.id, now),
                 up_for: topology.up_for(server.id, now),
                 full: topology.is_full(server.id),
+                free: topology.free(server.id),
                 missed_by: topology.missed_by(server.id, now),
             };
             (server.id, view)
@@ -90,6 +95,7 @@ impl View {
             };
             CopysetView {
                 id,
+                bytes: topology.bytes_of(id),
                 out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
                 missing: (copyset.replicas.iter())
                     .filter(|replica| topology.has_lost(id, **replica))
