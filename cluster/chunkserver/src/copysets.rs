@@ -58,6 +58,8 @@ pub struct Copysets {
     found: Mutex<BTreeMap<(CopysetId, u32), Found>>,
     /// The slots of replicas that could not be started. Nobody else may use them as long as the files are there.
     idle: Mutex<BTreeMap<(CopysetId, u32), Vec<Slot>>>,
+    /// Replicas that ran until their logs turned out to be damaged. They too keep their slots as long as the files are there.
+    retired: Mutex<BTreeMap<(CopysetId, ReplicaId), Arc<Shared>>>,
 }
 
 impl Copysets {
@@ -82,6 +84,7 @@ impl Copysets {
             running: RwLock::default(),
             found: Mutex::default(),
             idle: Mutex::default(),
+            retired: Mutex::default(),
         }
     }
 
@@ -218,6 +221,19 @@ impl Copysets {
         Ok(())
     }
 
+    /// Stops replicas whose logs have turned out to be damaged. They are [`Standing::Unlogged`] from then on, and so are replaced.
+    pub async fn retire_damaged(&self) {
+        for (id, copyset) in self.all().into_iter().filter(|(_, copyset)| copyset.group().is_damaged()) {
+            let key = (id, ReplicaId::from_raw(copyset.group().node().0));
+            tracing::error!(copyset = %id, "replica stops: its log is damaged, it will be replaced");
+            self.running.write().expect("no panic under the lock").remove(&id);
+            copyset.shared().stop.cancel();
+            copyset.group().shutdown().await;
+            self.unlogged.lock().expect("no panic under the lock").insert(key);
+            self.retired.lock().expect("no panic under the lock").insert(key, Arc::clone(copyset.shared()));
+        }
+    }
+
     fn places(&self) -> std::io::Result<Places> {
         will_wait(|| Places::read(&self.dir))
     }
@@ -305,7 +321,8 @@ impl Copysets {
         let removed = fs::remove_dir_all(&dir).and_then(|()| File::open(&self.dir)?.sync_all());
         removed.with_context(|| format!("could not remove path={}", dir.display()))?;
         self.disk.slabs.end_names(self.idle().remove(&(id, replica.number())).unwrap_or_default());
-        Ok(())
+        let retired = self.retired.lock().expect("no panic under the lock").remove(&(id, replica));
+        Ok(retired.map_or(Ok(()), |shared| shared.destroy())?)
     }
 
     fn idle(&self) -> MutexGuard<'_, BTreeMap<(CopysetId, u32), Vec<Slot>>> {

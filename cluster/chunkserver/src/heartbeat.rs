@@ -71,11 +71,20 @@ pub struct Heartbeat {
     pub tasks: TaskTracker,
 }
 
+/// Kinds of work on a copyset. One of each kind runs at a time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Work {
+    /// A change of its members or its leader. It may take as long as the copy of a replica.
+    Members,
+    /// Work that frees disk space or avoids a full disk.
+    Space,
+}
+
 /// State that is kept between heartbeats.
 #[derive(Default)]
 struct Memory {
     /// Copysets with a change under way. The metadata server repeats its orders until it sees them done.
-    busy: Arc<Mutex<HashSet<CopysetId>>>,
+    busy: Arc<Mutex<HashSet<(CopysetId, Work)>>>,
     /// Deleted volumes whose removal was ordered. It is reported when it is done.
     reclaims: BTreeMap<CopysetId, BTreeSet<VolumeId>>,
     /// Removed replicas, and since when they have heard from no leader.
@@ -219,6 +228,7 @@ impl Heartbeat {
         }
         self.scrub.ask(orders.scrub);
         self.remove(memory, &orders.removed);
+        self.copysets.retire_damaged().await;
         memory.absent.clear();
         for assignment in &orders.assignments {
             self.assign(memory, assignment).await;
@@ -246,7 +256,9 @@ impl Heartbeat {
                 return;
             }
             // The previous replica is being deleted.
-            None if memory.busy.lock().expect("no panic under the lock").contains(&id) => return,
+            None if memory.busy.lock().expect("no panic under the lock").contains(&(id, Work::Members)) => {
+                return;
+            }
             None => match self.create(assignment).await {
                 Ok(Ok(copyset)) => copyset,
                 Ok(Err(standing)) => {
@@ -262,7 +274,7 @@ impl Heartbeat {
         let first = assignment.members.first() == Some(&replica);
         if assignment.bootstrap && first && copyset.group().status().voters.is_empty() {
             let members: Vec<_> = assignment.members.iter().copied().map(node_of).collect();
-            self.change(memory, id, "bootstrap", move |group: Group| async move {
+            self.change(memory, id, Work::Members, "bootstrap", move |group: Group| async move {
                 group.bootstrap(&members).await
             });
         }
@@ -299,7 +311,7 @@ impl Heartbeat {
             }
             let unheard_since = *memory.removed.entry(id).or_insert(now);
             if now.duration_since(unheard_since) < UNHEARD_FOR
-                || !memory.busy.lock().expect("no panic under the lock").insert(id)
+                || !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Members))
             {
                 continue;
             }
@@ -312,7 +324,7 @@ impl Heartbeat {
                         tracing::error!(copyset = %id, error = format!("{error:#}"), "could not delete a replica");
                     }
                 }
-                busy.lock().expect("no panic under the lock").remove(&id);
+                busy.lock().expect("no panic under the lock").remove(&(id, Work::Members));
             });
         }
     }
@@ -362,19 +374,26 @@ impl Heartbeat {
     fn operate(&self, memory: &Memory, operator: Operator) {
         match operator {
             Operator::Replace { copyset, add, remove } => {
-                self.change(memory, copyset, "replace peer", move |group: Group| async move {
+                self.change(memory, copyset, Work::Members, "replace peer", move |group: Group| async move {
                     group.change_members(&[node_of(add)], &[node_of(remove)]).await
                 });
             }
             Operator::Transfer { copyset, to } => {
-                self.change(memory, copyset, "transfer leader", move |group: Group| async move {
-                    let status = group.status();
-                    let member = status.voters.into_iter().filter(|voter| chunkserver_of(*voter) == to).max();
-                    match member {
-                        Some(member) => group.transfer_leadership(member).await,
-                        None => Err(RaftError::Refused(format!("no member there: chunkserver={to}"))),
-                    }
-                });
+                self.change(
+                    memory,
+                    copyset,
+                    Work::Members,
+                    "transfer leader",
+                    move |group: Group| async move {
+                        let status = group.status();
+                        let member =
+                            status.voters.into_iter().filter(|voter| chunkserver_of(*voter) == to).max();
+                        match member {
+                            Some(member) => group.transfer_leadership(member).await,
+                            None => Err(RaftError::Refused(format!("no member there: chunkserver={to}"))),
+                        }
+                    },
+                );
             }
         }
     }
@@ -382,7 +401,7 @@ impl Heartbeat {
     fn reclaim(&self, memory: &Memory, id: CopysetId, volume: VolumeId) {
         let Some(copyset) = self.copysets.get(id) else { return };
         let gone = copyset.shared().fence.read().expect("no panic under the lock").is_deleted(volume);
-        if gone || !memory.busy.lock().expect("no panic under the lock").insert(id) {
+        if gone || !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Space)) {
             return;
         }
         let busy = Arc::clone(&memory.busy);
@@ -390,22 +409,23 @@ impl Heartbeat {
             if let Err(fault) = copyset.propose(Command::DeleteVolume(volume), Bytes::new()).await {
                 tracing::info!(copyset = %id, %volume, %fault, "could not remove a deleted volume yet");
             }
-            busy.lock().expect("no panic under the lock").remove(&id);
+            busy.lock().expect("no panic under the lock").remove(&(id, Work::Space));
         });
     }
 
-    /// Runs `work` on a copyset's group, unless another change of that copyset is under way.
+    /// Runs `work` on a copyset's group, unless other work of that kind is under way.
     fn change<F>(
         &self,
         memory: &Memory,
         id: CopysetId,
+        kind: Work,
         what: &'static str,
         work: impl FnOnce(Group) -> F + Send + 'static,
     ) where
         F: Future<Output = Result<(), RaftError>> + Send + 'static,
     {
         let Some(copyset) = self.copysets.get(id) else { return };
-        if !memory.busy.lock().expect("no panic under the lock").insert(id) {
+        if !memory.busy.lock().expect("no panic under the lock").insert((id, kind)) {
             return;
         }
         let busy = Arc::clone(&memory.busy);
@@ -414,7 +434,7 @@ impl Heartbeat {
                 Ok(()) => tracing::info!(copyset = %id, what, "copyset changed"),
                 Err(error) => tracing::warn!(copyset = %id, what, %error, "copyset could not be changed yet"),
             }
-            busy.lock().expect("no panic under the lock").remove(&id);
+            busy.lock().expect("no panic under the lock").remove(&(id, kind));
         });
     }
 
@@ -428,7 +448,7 @@ impl Heartbeat {
             if copyset.group().status().role == Role::Leader {
                 let me = self.id;
                 let full = Arc::clone(&full);
-                self.change(memory, id, "step aside, the disk is full", move |_| async move {
+                self.change(memory, id, Work::Space, "step aside, the disk is full", move |_| async move {
                     copyset.hand_on_for_room(|id| id != me && !full.contains(&id)).await
                 });
             }
@@ -448,12 +468,9 @@ impl Heartbeat {
             later.into_iter().chain(before).map(|(id, _)| *id).take(RELIEVED_AT_ONCE).collect();
         for id in next {
             memory.relieved = Some(id);
-            self.change(
-                memory,
-                id,
-                "checkpoint",
-                move |group: Group| async move { group.checkpoint().await },
-            );
+            self.change(memory, id, Work::Space, "checkpoint", move |group: Group| async move {
+                group.checkpoint().await
+            });
         }
     }
 }

@@ -5,6 +5,7 @@
 //! changes an answer), `log_before_chunk` (a chunk changes only here, or when a damaged block is restored to what
 //! was applied before).
 
+pub mod ages;
 pub mod incoming;
 pub mod meta;
 pub mod snapshot;
@@ -14,9 +15,10 @@ use crate::command::{Command, encode_answer};
 use crate::fence::FenceTable;
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
-use crate::store::threads::{may_wait, will_wait};
+use crate::store::threads::may_wait;
 use crate::store::waits::Waiting;
 use crate::store::{Chunk, ChunkStore, Disk, Maps, Merge, Patience, StoreError, Unsynced};
+use ages::Ages;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use incoming::{Arriving, Incoming};
@@ -99,6 +101,7 @@ pub struct Shared {
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a snapshot.
     recording: Mutex<()>,
     incoming: Mutex<Incoming>,
+    ages: Mutex<Ages>,
 }
 
 impl Shared {
@@ -128,6 +131,7 @@ impl Shared {
             starved: AtomicBool::default(),
             stop: CancellationToken::new(),
             metrics,
+            ages: Mutex::new(Ages::since(index_of(durable.position))),
             durable: Mutex::new(durable),
             recording: Mutex::default(),
             incoming,
@@ -150,6 +154,10 @@ impl Shared {
     /// The chunks of a snapshot that is arriving.
     fn incoming(&self) -> MutexGuard<'_, Incoming> {
         self.incoming.lock().expect("no panic under the lock")
+    }
+
+    fn ages(&self) -> MutexGuard<'_, Ages> {
+        self.ages.lock().expect("no panic under the lock")
     }
 
     /// The cluster's level, which decides in which versions files and log entries are written.
@@ -187,6 +195,7 @@ impl Shared {
         meta.save(&self.dir, self.copyset, self.level())?;
         self.set_durable(meta);
         self.store.replace(take()?);
+        *self.ages() = Ages::since(index_of(meta.position));
         Ok(())
     }
 
@@ -244,6 +253,7 @@ impl CopysetMachine {
             Command::DeleteVolume(volume) => {
                 self.fence(|fence| fence.delete(volume));
                 self.shared.store.delete_volume(volume);
+                self.shared.ages().forget(volume);
                 Ok(Ok(()))
             }
         }
@@ -255,6 +265,10 @@ impl CopysetMachine {
         command: ChunkCommand,
         logged: LogCommand,
     ) -> io::Result<()> {
+        // A discard of a whole empty volume must not take memory.
+        if command.op != ChunkOp::Discard || self.shared.store.has(command.chunk) {
+            self.shared.ages().note(command.chunk, command.range, position.index);
+        }
         let payload = logged.payload;
         let replaying = position.index <= self.shared.replay_until.load(Ordering::Acquire);
         let merge = if replaying { self.shared.replay } else { Merge::Verified };
@@ -311,6 +325,7 @@ impl StateMachine for CopysetMachine {
         for (position, command) in batch {
             answers.push(encode_answer(self.apply_one(position, command).await?));
         }
+        self.shared.ages().applied = self.shared.begun.load(Ordering::Acquire);
         self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
         Ok(answers)
     }
@@ -320,8 +335,12 @@ impl StateMachine for CopysetMachine {
         Box::new(Job { unsynced: self.shared.store.unsynced(), fence, shared: Arc::clone(&self.shared) })
     }
 
+    fn checkpoint_bytes(&self) -> u64 {
+        may_wait(|| self.shared.dir.join(meta::FILE_NAME).metadata()).map_or(0, |file| file.len())
+    }
+
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {
-        let (checkpoint, source) = will_wait(|| Source::new(Arc::clone(&self.shared)))?;
+        let (checkpoint, source) = Source::new(Arc::clone(&self.shared));
         Ok((checkpoint, Box::new(source)))
     }
 
@@ -439,6 +458,11 @@ fn relieve(shared: &Shared, kind: Work, shortage: Shortage) -> io::Result<()> {
         Work::Checkpoint | Work::Entry => shared.store.disk().make_way()?,
     }
     Ok(())
+}
+
+/// The index of a position. The first entry of a log changes no chunk, so it can stand for none.
+fn index_of(position: Option<LogPosition>) -> u64 {
+    position.map_or(0, |position| position.index)
 }
 
 /// Runs disk work on a thread that may block.

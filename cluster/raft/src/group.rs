@@ -18,6 +18,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::EmptyNode;
 use openraft::{ChangeMembers, ServerState};
 
+use crate::checkpoints::{Purge, checkpoint};
 use crate::clock::Moment;
 use crate::command::{Answer, GroupId, LogCommand, LogPosition, NodeId};
 use crate::error::{ProposeError, RaftError};
@@ -129,6 +130,9 @@ impl Group {
         let metrics = &self.member.metrics;
         metrics.proposals.inc();
         let begun = Instant::now();
+        if self.member.receivers.pace().await {
+            metrics.proposals_paced.inc();
+        }
         let renewals = self.member.renewals.load(Ordering::Acquire);
         let mut refused = self.propose_once(command.clone()).await;
         if matches!(refused, Err(Refusal::Idle)) && self.renew(renewals).await.is_ok() {
@@ -348,6 +352,11 @@ impl Group {
         checkpoint(&self.member, Purge::All).await
     }
 
+    /// Whether an entry of this replica's log has turned out to be damaged. The replica then stops, and must be replaced.
+    pub fn is_damaged(&self) -> bool {
+        self.member.log.is_damaged()
+    }
+
     /// Waits until this replica has stopped, and returns the reason.
     pub async fn stopped(&self) -> String {
         let mut raft = self.member.raft.clone();
@@ -364,60 +373,5 @@ impl Group {
     /// Stops this replica. Its log is kept.
     pub async fn shutdown(&self) {
         self.member.stop().await;
-    }
-}
-
-/// How much of the log is purged after a checkpoint. Followers that were away briefly catch up from what is
-/// kept, without a snapshot.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Purge {
-    /// Everything that the checkpoint covers.
-    All,
-    /// Everything that the checkpoint covers, except about this many bytes at the end.
-    AllBut(u64),
-    /// Up to this entry.
-    Upto(u64),
-}
-
-/// Builds a checkpoint of what is applied now, then purges the log up to it.
-pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), RaftError> {
-    let _one = member.checkpointing.lock().await;
-    let mut raft = member.raft.clone();
-    let Some(applied) = raft.borrow_watched().last_applied else { return Ok(()) };
-    // An existing checkpoint will do if it covers everything that is to be purged.
-    let target = match purge {
-        Purge::Upto(index) => applied.index.min(index),
-        Purge::All | Purge::AllBut(_) => applied.index,
-    };
-    let mut ask_at = tokio::time::Instant::now();
-    let built = loop {
-        let (built, running) = {
-            let now = raft.borrow_and_update();
-            (now.snapshot, now.running_state.clone())
-        };
-        running.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
-        match built {
-            Some(built) if built.index >= target => break built,
-            // Asked again from time to time, because the build under way may be of an older state.
-            _ if ask_at <= tokio::time::Instant::now() => {
-                member.replica.build_checkpoint().await?;
-                ask_at = tokio::time::Instant::now() + member.timing.heartbeat;
-            }
-            _ => {}
-        }
-        // Every change of the replica's state ends this wait.
-        let changed = tokio::time::timeout_at(ask_at, raft.changed()).await;
-        if let Ok(Err(_)) = changed {
-            return Err(RaftError::Stopped("replica stopped".to_owned()));
-        }
-    };
-    let upto = match purge {
-        Purge::All => Some(built.index),
-        Purge::AllBut(keep) => member.log.purge_to_keep(keep).map(|index| index.min(built.index)),
-        Purge::Upto(index) => Some(index.min(built.index)),
-    };
-    match upto {
-        Some(index) => member.replica.purge(index).await,
-        None => Ok(()),
     }
 }

@@ -18,10 +18,11 @@ use spline_wire::{Frame, FrameSender, Identity};
 use tokio::sync::oneshot;
 
 use crate::annex::Annex;
+use crate::checkpoints::{Purge, checkpoint};
 use crate::codec::message::{ENTRIES_MAX, Request, To};
 use crate::command::{GroupId, HostId, NodeId};
 use crate::error::RaftError;
-use crate::group::{Group, Purge, checkpoint};
+use crate::group::Group;
 use crate::log_store::LogStore;
 use crate::member::{Member, Timing};
 use crate::metrics::Metrics;
@@ -34,14 +35,14 @@ use crate::promise::{Lease, Promise};
 use crate::pulse;
 use crate::replica::Replica;
 use crate::rounds::Flight;
-use crate::snapshot::Throttle;
+use crate::snapshot::{Receivers, Throttle};
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;
 use crate::types::TypeConfig;
 use crate::wal::{LogRoom, Wal, WalConfig, WalDone};
 
 /// A learner that is at most this many entries behind has caught up. It gets the rest during the joint change.
-const CAUGHT_UP_ENTRIES: u64 = 128;
+pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
 /// Proposals and messages that may wait for one replica. The senders' windows keep far below this (`bounded`).
 const QUEUE_MESSAGES: u64 = 8192;
 /// Steps of apply that may wait, each about a hundred bytes. The limit of the log's length lets far fewer
@@ -143,7 +144,7 @@ impl HostState {
             member.is_running() && member.has_unsaved() && bytes >= REPLAYED_SOON_BYTES
         };
         let due = stream::iter(members.iter().filter(is_due));
-        let purge = Purge::AllBut(self.checkpoint_log_bytes / 2);
+        let purge = Purge::Usual(self.checkpoint_log_bytes);
         due.for_each_concurrent(CHECKPOINTS_AT_ONCE, |member| async move {
             if let Err(error) = checkpoint(member, purge).await {
                 tracing::warn!(group = %member.id, %error, "checkpoint was not made");
@@ -161,6 +162,7 @@ impl HostState {
 pub(crate) struct Parts {
     log: LogStore,
     acks: Arc<Acks>,
+    receivers: Arc<Receivers>,
     promise: Arc<Promise>,
     /// Closes when the state machine has ended.
     machine: oneshot::Receiver<Infallible>,
@@ -179,10 +181,12 @@ impl HostState {
         let started = Arc::new(AtomicBool::new(false));
         let adapter = Adapter::new(id, machine, log.clone(), started.clone(), self.metrics.clone(), alive)?;
         let acks = Arc::<Acks>::default();
+        let receivers = Arc::<Receivers>::default();
         let promise = Arc::new(Promise::new(self.timing.lease, log.vote()));
         let network = Factory {
             group: id,
             acks: acks.clone(),
+            receivers: receivers.clone(),
             promise: promise.clone(),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
@@ -193,14 +197,14 @@ impl HostState {
         // show the members.
         raft.is_initialized().await.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
         started.store(true, Ordering::Release);
-        Ok((raft, Parts { log, acks, promise, machine: machine_gone }))
+        Ok((raft, Parts { log, acks, receivers, promise, machine: machine_gone }))
     }
 
     /// Makes a running replica known to the peers and to the clock, and watches for its end.
     pub(crate) fn enter(&self, id: GroupId, node: NodeId, replica: Arc<dyn Replica>, parts: Parts) -> Group {
-        let Parts { log, acks, promise, machine } = parts;
+        let Parts { log, acks, receivers, promise, machine } = parts;
         let core = replica.gone();
-        let member = Arc::new(Member::new(self, id, node, replica, log, acks, promise));
+        let member = Arc::new(Member::new(self, id, node, replica, log, acks, receivers, promise));
         tokio::spawn(watch(Arc::downgrade(&member), core, machine));
         self.members.write().unwrap_or_else(PoisonError::into_inner).insert(id, member.clone());
         self.wake.notify_one();
@@ -243,7 +247,7 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
         election_timeout_max: lease,
         max_payload_entries: ENTRIES_MAX,
         replication_lag_threshold: CAUGHT_UP_ENTRIES,
-        // `pulse` and `group::checkpoint` decide about checkpoints and purges.
+        // `checkpoints` decides about checkpoints and purges.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // `pulse` is the clock.

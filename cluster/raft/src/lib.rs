@@ -9,8 +9,8 @@
 //! with the answer. `replica` describes where openraft is entered and where it calls back.
 //!
 //! [`host`] owns them all. `pulse` is their clock, `promise` what followers have promised their leader; both read `clock`.
-//! `snapshot` copies whole states. [`annex`] is where the log leaves large data to the user. `codec` has the encodings, `types`
-//! openraft's parameters. [`command`] and [`error`] are the vocabulary.
+//! `checkpoints` keeps logs short. `snapshot` copies whole states. [`annex`] is where the log leaves large data to the user.
+//! `codec` has the encodings, `types` openraft's parameters. [`command`] and [`error`] are the vocabulary.
 
 pub mod annex;
 pub mod command;
@@ -21,6 +21,7 @@ pub mod state_machine;
 pub mod wal;
 
 mod bundle;
+mod checkpoints;
 mod clock;
 mod codec;
 mod log_store;

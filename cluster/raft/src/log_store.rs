@@ -64,10 +64,14 @@ struct State {
     unsynced: VecDeque<(u64, u64)>,
     next_batch: u64,
     failed: bool,
+    /// An entry was read back, and is not what was written.
+    is_damaged: bool,
     /// Bytes found at the start plus bytes appended since. `marks` has this count at some indexes.
     appended: u64,
     marks: VecDeque<(u64, u64)>,
     checkpointed: u64,
+    /// As [`crate::StateMachine::checkpoint_bytes`], of the last checkpoint.
+    rewritten: u64,
     /// The last large entry since the start, and when it was appended.
     large: Option<(u64, Moment)>,
 }
@@ -138,11 +142,30 @@ impl LogStore {
         state.appended.saturating_sub(state.checkpointed)
     }
 
-    /// Notes that a checkpoint covers everything up to `index`.
-    pub(crate) fn checkpointed(&self, index: u64) {
+    /// Notes that a checkpoint covers everything up to `index`, and how many bytes it takes whatever has changed.
+    pub(crate) fn checkpointed(&self, index: u64, rewritten: u64) {
         let mut state = self.state();
+        state.rewritten = rewritten;
         let at = state.marks.iter().rev().find(|(mark, _)| *mark <= index).map(|(_, bytes)| *bytes);
         state.checkpointed = state.checkpointed.max(at.unwrap_or(0));
+    }
+
+    /// Bytes that each checkpoint writes, however little has changed.
+    pub(crate) fn rewritten(&self) -> u64 {
+        self.state().rewritten
+    }
+
+    /// Bytes of the entries after `index`, as exact as the marks; `None` if some of them are purged.
+    pub(crate) fn bytes_after(&self, index: u64) -> Option<u64> {
+        let state = self.state();
+        let next = state.marks.iter().find(|(mark, _)| *mark > index);
+        let is_whole = state.purged.is_none_or(|purged| purged.index <= index);
+        is_whole.then(|| next.map_or(0, |(_, bytes)| state.appended - bytes))
+    }
+
+    /// Whether an entry was read back that is not what was written.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.state().is_damaged
     }
 
     /// Returns the last large entry if it should be purged now.
@@ -177,7 +200,10 @@ impl LogStore {
                 let group = self.group;
                 tokio::task::spawn_blocking(move || wal.read(group, range, bytes))
                     .await
-                    .map_err(io::Error::other)??
+                    .map_err(io::Error::other)?
+                    .inspect_err(|error| {
+                        self.state().is_damaged |= error.kind() == io::ErrorKind::InvalidData
+                    })?
             }
         };
         found.into_iter().map(|e| Ok(codec::decode_entry(e.index, &e.header, e.command)?)).collect()

@@ -20,7 +20,7 @@ use crate::network::acks::Acks;
 use crate::promise::{Lease, Promise};
 use crate::replica::Replica;
 use crate::rounds::{self, Proposal};
-use crate::snapshot::Inbound;
+use crate::snapshot::{Inbound, Receivers};
 use crate::types::{LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse};
 
 /// The timing of elections and leases, the same on all nodes.
@@ -52,6 +52,7 @@ pub(crate) struct Member {
     pub(crate) timing: Timing,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) inbound: Inbound,
+    pub(crate) receivers: Arc<Receivers>,
     pub(crate) started: Moment,
     pub(crate) promise: Arc<Promise>,
     /// Requests of peers that were accepted and are not answered yet.
@@ -71,6 +72,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    #[expect(clippy::too_many_arguments, reason = "the parts that openraft shares are made before it starts")]
     pub(crate) fn new(
         host: &HostState,
         id: GroupId,
@@ -78,6 +80,7 @@ impl Member {
         replica: Arc<dyn Replica>,
         log: LogStore,
         acks: Arc<Acks>,
+        receivers: Arc<Receivers>,
         promise: Arc<Promise>,
     ) -> Member {
         let HostState { timing, metrics, flight, .. } = host;
@@ -93,6 +96,7 @@ impl Member {
             timing: *timing,
             metrics,
             inbound: Inbound::default(),
+            receivers,
             started: Moment::now(),
             promise,
             unanswered: AtomicU32::new(0),

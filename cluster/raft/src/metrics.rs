@@ -26,6 +26,8 @@ pub(crate) struct Metrics {
     pub(crate) beats_refused: Counter,
     pub(crate) requests_refused: Counter,
     pub(crate) checkpoints: Counter,
+    pub(crate) snapshots_sent: Counter,
+    pub(crate) proposals_paced: Counter,
     pub(crate) snapshot_items_sent: Counter,
     pub(crate) snapshot_items_received: Counter,
     pub(crate) links_broken: Counter,
@@ -34,6 +36,11 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
+    /// A count that grows while this host reads or writes for clients, as a leader or as a follower.
+    pub(crate) fn client_requests(&self) -> u64 {
+        self.applied.get() + self.reads_by_lease.get() + self.reads_by_round.get()
+    }
+
     pub(crate) fn register(registry: &mut Registry) -> Metrics {
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
@@ -63,6 +70,11 @@ impl Metrics {
                 "Requests of peers refused because too many wait or the log has no room",
             ),
             checkpoints: counter("checkpoints", "Checkpoints completed"),
+            snapshots_sent: counter("snapshots_sent", "Snapshots that their receiver has installed"),
+            proposals_paced: counter(
+                "proposals_paced",
+                "Proposals that waited because writes outrun the copy of a replica",
+            ),
             snapshot_items_sent: counter("snapshot_items_sent", "Snapshot items sent"),
             snapshot_items_received: counter("snapshot_items_received", "Snapshot items received"),
             links_broken: counter("links_broken", "Connections to peers that broke"),

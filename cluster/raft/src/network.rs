@@ -45,7 +45,7 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// at once and logs two lines each time. It also purges no log that the stream may need before the stream has
 /// ended.
 const AWAY_LIMIT: Duration = Duration::from_secs(1);
-/// As above, for a snapshot. This is longer, because each attempt reads the digest of every chunk.
+/// As above, for a snapshot. This is longer, because no log is kept for the peer meanwhile.
 const SNAPSHOT_AWAY_LIMIT: Duration = Duration::from_secs(10);
 /// Pause after a snapshot that the peer did not take.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(500);
@@ -54,6 +54,7 @@ const SNAPSHOT_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) struct Factory {
     pub(crate) group: GroupId,
     pub(crate) acks: Arc<Acks>,
+    pub(crate) receivers: Arc<snapshot::Receivers>,
     pub(crate) promise: Arc<Promise>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) throttle: Arc<snapshot::Throttle>,
@@ -63,6 +64,7 @@ pub(crate) struct Factory {
 pub(crate) struct Client {
     to: To,
     acks: Arc<Acks>,
+    receivers: Arc<snapshot::Receivers>,
     promise: Arc<Promise>,
     peer: Arc<Peer>,
     peers: Arc<Peers>,
@@ -76,6 +78,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
         Client {
             to: To { group: self.group, node: NodeId(target) },
             acks: self.acks.clone(),
+            receivers: self.receivers.clone(),
             promise: self.promise.clone(),
             peer: self.peers.peer(NodeId(target).host()),
             peers: self.peers.clone(),
@@ -181,7 +184,9 @@ impl NetSnapshot<TypeConfig> for Client {
         let send = async {
             let link = self.peer.link_within(SNAPSHOT_AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = &self.peers.metrics;
-            let sent = snapshot::send(self.to, &link, vote, snapshot, &self.throttle, metrics).await;
+            let sent =
+                snapshot::send(self.to, &link, vote, snapshot, &self.throttle, &self.receivers, metrics)
+                    .await;
             if sent.is_err() {
                 tokio::time::sleep(SNAPSHOT_PAUSE).await;
             }
@@ -212,7 +217,14 @@ mod tests {
             Arc::new(Peers::new(Identity::default(), Arc::new(Metrics::register(&mut Registry::default()))));
         let throttle = Arc::new(snapshot::Throttle::new(0));
         let promise = Arc::new(Promise::new(BACKOFF, None));
-        let mut factory = Factory { group: GroupId(1), acks: Arc::default(), promise, peers, throttle };
+        let mut factory = Factory {
+            receivers: Arc::default(),
+            group: GroupId(1),
+            acks: Arc::default(),
+            promise,
+            peers,
+            throttle,
+        };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         let begun = Instant::now();
         for _ in 0..10 {
@@ -230,7 +242,14 @@ mod tests {
         let (promise, throttle) =
             (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
         let acks = Arc::<Acks>::default();
-        let mut factory = Factory { group: GroupId(1), acks: acks.clone(), promise, peers, throttle };
+        let mut factory = Factory {
+            receivers: Arc::default(),
+            group: GroupId(1),
+            acks: acks.clone(),
+            promise,
+            peers,
+            throttle,
+        };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         acks.hand_over(5);
         let leader = Vote { leader_id: LeaderId { term: 7, node_id: 1 }, committed: true };
@@ -251,7 +270,14 @@ mod tests {
             (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
         let leader = LeaderId { term: 5, node_id: 3 };
         promise.handed_over(leader);
-        let mut factory = Factory { group: GroupId(1), acks: Arc::default(), promise, peers, throttle };
+        let mut factory = Factory {
+            receivers: Arc::default(),
+            group: GroupId(1),
+            acks: Arc::default(),
+            promise,
+            peers,
+            throttle,
+        };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         let limit = Duration::from_secs(20);
         let vote = Vote { leader_id: LeaderId { term: 6, node_id: 1 }, committed: false };

@@ -20,14 +20,13 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
 
+use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
 use crate::clock::Moment;
 use crate::codec::message::{Beat, To};
 use crate::command::{HostId, NodeId};
-use crate::group::{Purge, checkpoint};
 use crate::host::HostState;
 use crate::member::Member;
 use crate::network::beats::{self, Led};
-use crate::types::LogId;
 
 /// How often a group without a leader is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -45,10 +44,6 @@ const RETRY: Duration = Duration::from_millis(150);
 const CHECKPOINT_EVERY: Duration = Duration::from_millis(250);
 /// As above, while the log is longer than its limit or can not grow.
 const PRESSED_EVERY: Duration = Duration::from_millis(50);
-/// Checkpoints that are made at once. Each syncs many files.
-const CHECKPOINTS_AT_ONCE: usize = 2;
-/// As above, while writes wait for the room that checkpoints free.
-const HURRIED_CHECKPOINTS: usize = 8;
 
 /// Runs until the host is dropped.
 pub(crate) async fn run(host: Weak<HostState>) {
@@ -283,70 +278,6 @@ fn rank(member: &Member, voters: &[NodeId]) -> u32 {
     let count = sorted.len().max(1);
     let at = sorted.iter().position(|voter| *voter == member.node).unwrap_or(0);
     ((at + count - member.id.0 as usize % count) % count) as u32
-}
-
-/// What a group's log needs now.
-enum Due {
-    Nothing,
-    /// A purge. The checkpoint already covers the entries that keep old segments in use.
-    Purge(u64),
-    Checkpoint(Purge),
-}
-
-fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
-    let Some(pinned) = pinned.or_else(|| member.log.large_at_rest()) else {
-        let is_long = member.log.bytes_since_checkpoint() >= host.checkpoint_log_bytes;
-        // After a start the log may be long before any of it is applied.
-        let is_due = is_long && member.has_unsaved();
-        return if is_due {
-            Due::Checkpoint(Purge::AllBut(host.checkpoint_log_bytes / 2))
-        } else {
-            Due::Nothing
-        };
-    };
-    let raft = member.raft.borrow_watched();
-    let covers = |id: &Option<LogId>| id.as_ref().is_some_and(|id| id.index >= pinned);
-    match (covers(&raft.snapshot), covers(&raft.last_applied)) {
-        (true, _) => Due::Purge(pinned),
-        (false, true) => Due::Checkpoint(Purge::Upto(pinned)),
-        // The remaining entries will be applied soon, unless the log has no room for the entries that commit
-        // them.
-        (false, false) if host.wal.spare() => Due::Nothing,
-        (false, false) => Due::Checkpoint(Purge::Upto(pinned)),
-    }
-}
-
-/// Starts the checkpoints that are due and may run now. Returns true if the log waits for any.
-fn start_checkpoints(host: &Arc<HostState>, members: &[Arc<Member>], permits: &Arc<Semaphore>) -> bool {
-    let pinning: HashMap<_, _> = host.wal.pinning().into_iter().collect();
-    let at_once = if host.wal.spare() { CHECKPOINTS_AT_ONCE } else { HURRIED_CHECKPOINTS };
-    for member in members {
-        let purge = match due(host, member, pinning.get(&member.id).copied()) {
-            Due::Nothing => continue,
-            Due::Purge(index) => {
-                // A leader purges only what its followers have, so it may have to be asked again.
-                let purge = async {
-                    let _ = member.replica.purge(index).await;
-                };
-                poke(member, purge);
-                continue;
-            }
-            Due::Checkpoint(purge) => purge,
-        };
-        let is_allowed = HURRIED_CHECKPOINTS - permits.available_permits() < at_once;
-        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| is_allowed) else { break };
-        if member.checkpointing.try_lock().is_err() {
-            continue;
-        }
-        let member = member.clone();
-        tokio::spawn(async move {
-            if let Err(error) = checkpoint(&member, purge).await {
-                tracing::warn!(group = %member.id, %error, "checkpoint was not made");
-            }
-            drop(permit);
-        });
-    }
-    !pinning.is_empty()
 }
 
 #[cfg(test)]

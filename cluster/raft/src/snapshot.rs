@@ -3,11 +3,17 @@
 //!
 //! Called by `network` ([`send`]) and by `network::receive` ([`Inbound`]). The user defines the contents. The
 //! receiver says which items it still needs, so an interrupted transfer continues where it ended. `bounded`:
-//! only a few items are in flight at once, all transfers of a host share one limit of bytes per second, and a
-//! transfer is given up if its sender falls silent.
+//! only a few items are in flight at once, all transfers of a host share one [`Throttle`], and a transfer is given
+//! up if its sender falls silent. [`Receivers`] makes transfers end although clients keep writing.
+
+mod receivers;
+mod throttle;
+
+pub(crate) use receivers::Receivers;
+pub(crate) use throttle::Throttle;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -15,6 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::NetworkError;
 use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::Instant;
 
 use crate::codec::message::{Reply, Request, To};
 use crate::command::GroupId;
@@ -39,33 +46,6 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(120);
 const REPLACED: &str = "this snapshot transfer was replaced by another one";
 const INSTALLING: &str = "another snapshot is being installed, try again";
 
-/// The limit of bytes per second that all transfers of a host share.
-pub(crate) struct Throttle {
-    bytes_per_second: u64,
-    free_at: Mutex<Instant>,
-}
-
-impl Throttle {
-    /// 0 means no limit.
-    pub(crate) fn new(bytes_per_second: u64) -> Throttle {
-        Throttle { bytes_per_second, free_at: Mutex::new(Instant::now()) }
-    }
-
-    async fn take(&self, bytes: usize) {
-        if self.bytes_per_second == 0 {
-            return;
-        }
-        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        let start = {
-            let mut free_at = self.free_at.lock().await;
-            let start = (*free_at).max(Instant::now());
-            *free_at = start + cost;
-            start
-        };
-        tokio::time::sleep_until(start.into()).await;
-    }
-}
-
 fn failed(reason: impl ToString) -> RpcError {
     RpcError::Network(NetworkError::from_string(reason))
 }
@@ -77,34 +57,55 @@ pub(crate) async fn send(
     vote: Vote,
     snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotData>,
     throttle: &Throttle,
+    receivers: &Receivers,
     metrics: &Metrics,
 ) -> Result<Vote, RpcError> {
     let SnapshotData::Source(mut source) = snapshot.snapshot else {
         return Err(failed("the checkpoint has no source yet"));
     };
     let session = session_number(to.group);
-    let begin = Request::SnapshotBegin { vote, session, meta: snapshot.meta, manifest: source.manifest() };
+    let mut sending = receivers.begin(to.node, snapshot.meta.last_log_id.map_or(0, |id| id.index));
+    let manifest = source.manifest().await.map_err(failed)?;
+    let begin = Request::SnapshotBegin { vote, session, meta: snapshot.meta, manifest };
     let needed = match link.call(to, begin, ITEM_LIMIT).await.map_err(failed)? {
         Reply::Needs(items) => items,
         Reply::HigherVote(vote) => return Ok(vote),
         other => return Err(failed(format!("{other:?}"))),
     };
     tracing::info!(group = %to.group, to = %to.node, items = needed.len(), "sending a snapshot");
+    if sending.needs(needed.len()) {
+        tracing::warn!(group = %to.group, to = %to.node, "writes outrun the copy of a replica and are slowed down until it ends; raise snapshot_rate");
+    }
     let mut on_the_way = FuturesUnordered::new();
+    let mut taken = Duration::ZERO;
     for item in needed {
-        while on_the_way.len() >= ITEMS_IN_FLIGHT {
+        let begun = Instant::now();
+        let data = source.read(item).await.map_err(failed)?;
+        let read = Instant::now();
+        let turn = throttle.turn(data.len(), taken, read);
+        if turn > read {
+            tokio::time::sleep_until(turn).await;
+        }
+        let waited = read.elapsed();
+        metrics.snapshot_items_sent.inc();
+        sending.sent();
+        on_the_way.push(link.call(to, Request::SnapshotItem { session, item, data }, ITEM_LIMIT));
+        // Requests of clients use the same connection, and must not queue behind several items.
+        let has_clients = throttle.has_clients(metrics.client_requests(), Instant::now());
+        while on_the_way.len() >= if has_clients { 1 } else { ITEMS_IN_FLIGHT } {
             written(on_the_way.next().await)?;
         }
-        let data = source.read(item).await.map_err(failed)?;
-        throttle.take(data.len()).await;
-        metrics.snapshot_items_sent.inc();
-        on_the_way.push(link.call(to, Request::SnapshotItem { session, item, data }, ITEM_LIMIT));
+        taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
     while let Some(reply) = on_the_way.next().await {
         written(Some(reply))?;
     }
     match link.call(to, Request::SnapshotFinish { session }, FINISH_LIMIT).await.map_err(failed)? {
-        Reply::Installed(vote) => Ok(vote),
+        Reply::Installed(vote) => {
+            sending.installed();
+            metrics.snapshots_sent.inc();
+            Ok(vote)
+        }
         other => Err(failed(format!("{other:?}"))),
     }
 }
@@ -141,7 +142,7 @@ struct Transfer {
     meta: SnapshotMeta,
     sink: Box<dyn SnapshotSink>,
     /// When the sender was last heard.
-    heard: tokio::time::Instant,
+    heard: Instant,
 }
 
 impl Inbound {
@@ -181,7 +182,7 @@ impl Inbound {
         };
         match sink.begin(manifest).await {
             Ok(items) => {
-                *slot = Some(Transfer { session, vote, meta, sink, heard: tokio::time::Instant::now() });
+                *slot = Some(Transfer { session, vote, meta, sink, heard: Instant::now() });
                 Reply::Needs(items)
             }
             Err(error) => Reply::Refused(error.to_string()),
@@ -194,7 +195,7 @@ impl Inbound {
             return Reply::Refused(REPLACED.to_owned());
         };
         let written = transfer.sink.write(item, data).await;
-        transfer.heard = tokio::time::Instant::now();
+        transfer.heard = Instant::now();
         match written {
             Ok(()) => Reply::ItemWritten,
             Err(error) => {
@@ -260,7 +261,7 @@ mod tests {
 
     fn transfer(session: u64) -> Transfer {
         let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: true };
-        let heard = tokio::time::Instant::now();
+        let heard = Instant::now();
         Transfer { session, vote, meta: SnapshotMeta::default(), sink: Box::new(Nowhere), heard }
     }
 

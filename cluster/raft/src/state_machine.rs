@@ -42,6 +42,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Notes what is dirty now. Must be cheap. `apply` is called again while the job runs.
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob>;
 
+    /// About how many bytes a checkpoint writes even if nothing has changed. The more, the rarer checkpoints are.
+    fn checkpoint_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the last durable checkpoint and a reader for its contents. The contents may be newer than the
     /// checkpoint, because the receiver applies the log from the checkpoint on again.
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)>;
@@ -62,8 +67,9 @@ pub trait CheckpointJob: Send {
 
 /// The sending side of a snapshot.
 pub trait SnapshotSource: Send {
-    /// The list of what there is to send, in the user's encoding (at most 32 MiB).
-    fn manifest(&self) -> Bytes;
+    /// The list of what there is to send, in the user's encoding (at most 32 MiB). Called once, before any item is read.
+    /// `apply` continues meanwhile.
+    fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
     /// Reads one item of at most 1 MiB. The manifest defines the numbers.
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>>;
 }

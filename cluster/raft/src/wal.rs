@@ -246,6 +246,13 @@ impl Wal {
         self.open.shared.lock().pinning(self.open.shared.config.limit_bytes)
     }
 
+    /// Whether the log can not grow, or has twice its limit. Entries that are only kept for others must then go.
+    pub fn is_overgrown(&self) -> bool {
+        let shared = &self.open.shared;
+        let segments = &shared.lock().segments;
+        segments.blocked || segments.live_bytes() > 2 * shared.config.limit_bytes
+    }
+
     /// Returns false if the log has failed, or if little is left of the last segment and no other can be made.
     /// Writes then wait for checkpoints. Turns true again by itself.
     pub fn spare(&self) -> bool {

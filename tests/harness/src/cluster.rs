@@ -50,6 +50,10 @@ pub struct Shape {
     pub first_data_dir: Option<PathBuf>,
     /// Number of copysets; `None`: six.
     pub copysets: Option<u32>,
+    /// Further lines of the metadata server's config.
+    pub mds_config: &'static str,
+    /// Further lines of each chunkserver's config.
+    pub chunkserver_config: &'static str,
     /// Further lines of the gateway's config.
     pub gateway_config: &'static str,
     /// An archive of data directories (`mds`, `chunkserver1` to `chunkserver3`) with which the cluster starts.
@@ -93,6 +97,7 @@ impl Cluster {
         if !shape.lease.is_empty() {
             text += &format!("lease = {:?}\n", shape.lease);
         }
+        text += shape.mds_config;
         let mds = configured(root, "mds", "spline-mds", &text)?;
         let (mut chunkservers, mut chunkserver_addresses) = (Vec::new(), Vec::new());
         let hold = Arc::new(Hold::default());
@@ -102,12 +107,8 @@ impl Cluster {
             let name = format!("chunkserver{number}");
             let data_dir =
                 shape.first_data_dir.clone().filter(|_| at == 0).unwrap_or_else(|| root.join(&name));
-            let metrics = metrics_addresses[at];
-            let mut text = format!(
-                "data_dir = {:?}\nlisten = \"{listen}\"\nzone = \"z{number}\"\nmds = [\"{mds_address}\"]\nspare_chunks = 2\nlog_segment = \"32M\"\n\
-                 scrub_rate = \"0\"\nmetrics_listen = \"{metrics}\"\n",
-                made(data_dir)?
-            );
+            let mut text = chunkserver_config(data_dir, number, *listen, metrics_addresses[at], mds_address)?;
+            text += shape.chunkserver_config;
             let mut address = *listen;
             if shape.proxied {
                 let proxy = TcpListener::bind("127.0.0.1:0")?;
@@ -150,6 +151,23 @@ impl Cluster {
         cluster.gateway.start()?;
         cluster.wait_until_led()?;
         Ok(cluster)
+    }
+
+    /// Starts one more chunkserver, in a zone of its own. Returns its index in [`Cluster::chunkservers`].
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn add_chunkserver(&mut self, data_dir: Option<PathBuf>) -> anyhow::Result<usize> {
+        let (at, addresses) = (self.chunkservers.len(), ports::free(2)?);
+        let data_dir = data_dir.unwrap_or_else(|| self.data_dir(at));
+        let text = chunkserver_config(data_dir, at + 1, addresses[0], addresses[1], self.mds_address)?;
+        let mut process =
+            configured(self.dir(), &format!("chunkserver{}", at + 1), "spline-chunkserver", &text)?;
+        process.start()?;
+        self.chunkservers.push(process);
+        self.chunkserver_addresses.push(addresses[0]);
+        self.metrics_addresses.push(addresses[1]);
+        Ok(at)
     }
 
     /// The directory with data, sockets, configs and logs.
@@ -245,7 +263,7 @@ impl Cluster {
 
     /// Like [`Cluster::metric`], over all chunkservers that answer.
     pub fn metric_of_all(&self, name: &str) -> f64 {
-        (0..CHUNKSERVERS).filter_map(|chunkserver| self.metric(chunkserver, name).ok()).sum()
+        (0..self.chunkservers.len()).filter_map(|chunkserver| self.metric(chunkserver, name).ok()).sum()
     }
 
     /// Runs `spline --json` with `arguments` and returns its output.
@@ -419,6 +437,20 @@ pub(crate) fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> an
     let file = dir.join(format!("{name}.toml"));
     std::fs::write(&file, text)?;
     Ok(Process::new(name, binaries::find(binary)?, vec!["--config".into(), file.into()], dir))
+}
+
+fn chunkserver_config(
+    data_dir: PathBuf,
+    number: usize,
+    listen: SocketAddr,
+    metrics: SocketAddr,
+    mds: SocketAddr,
+) -> anyhow::Result<String> {
+    Ok(format!(
+        "data_dir = {:?}\nlisten = \"{listen}\"\nzone = \"z{number}\"\nmds = [\"{mds}\"]\nspare_chunks = 2\nlog_segment = \"32M\"\n\
+         scrub_rate = \"0\"\nmetrics_listen = \"{metrics}\"\n",
+        made(data_dir)?
+    ))
 }
 
 fn gateway(

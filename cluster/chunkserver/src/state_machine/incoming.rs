@@ -110,6 +110,11 @@ impl Incoming {
         ))
     }
 
+    /// The position up to which every piece here has all changes.
+    pub fn position(&self) -> Option<LogPosition> {
+        self.position
+    }
+
     /// The number of the current transfer.
     pub fn transfer(&self) -> u64 {
         self.transfer

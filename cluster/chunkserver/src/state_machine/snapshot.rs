@@ -2,20 +2,24 @@
 //!
 //! Called by raft through the state machine. Must not know: the network, throttling.
 //!
-//! The manifest names every chunk with digests of its content. The receiver asks only for pieces that it does not have, so
-//! an interrupted copy continues where it stopped. Arriving data is collected in [`super::incoming`], and replaces the old
-//! state at once when everything is durable. So old log entries that are applied meanwhile never touch new content. Chunks
+//! The manifest names every chunk with digests of its pieces, and their [ages](super::ages). The receiver asks only for
+//! pieces that differ or are newer than its own, so an interrupted copy continues where it stopped. Arriving data is
+//! collected in [`super::incoming`], and replaces the old state at once when everything is durable.
+//! So old log entries that are applied meanwhile never touch new content. Chunks
 //! may be newer than the checkpoint, because the log is applied again on top. The fence must not be newer, so it comes with
 //! its position, which is compared with raft's.
 //!
 //! Manifest, little-endian: version u32 | copyset u32 | has position u8 | term u64 | node u64 | index u64 | fence | chunk
 //! count u32, (volume u64, index u32, 0 u64, digest u64, pieces u32)* | for each chunk, one digest u32 for each of its pieces |
-//! crc32c u32. Builds without the digests of pieces ignore them, and leave them out.
+//! likewise the index u64 of each piece's last change | crc32c u32. Builds that do not know the last two lists ignore them, and
+//! leave them out.
 //!
 //! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum u32)* | data of the blocks.
 //! Blocks that are not there are not sent.
 
+use super::ages::Changed;
 use super::incoming::Incoming;
+use super::index_of;
 use super::meta::{
     Meta, boot_id, put_chunk, put_count, put_fence, put_position, take_chunk, take_count, take_fence,
     take_position,
@@ -23,6 +27,7 @@ use super::meta::{
 use super::{Shared, blocking};
 use crate::fence::FenceTable;
 use crate::store::Chunk;
+use crate::store::StoreError;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::{PIECE_BLOCKS, PIECES, Summary};
 use bytes::{Buf, BufMut, Bytes};
@@ -53,6 +58,8 @@ struct Entry {
     pieces: u32,
     /// The digests of the pieces; 0 if the sender does not tell them.
     digests: [u32; PIECES as usize],
+    /// `u64::MAX` if the sender does not tell it.
+    changed: Changed,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -63,6 +70,16 @@ struct Manifest {
 }
 
 impl Entry {
+    /// Returns one bit for each piece of `chunk` that may differ from the sender's. The chunk has all changes up to `index`.
+    fn wrong_in(&self, chunk: &Chunk, index: u64) -> Result<u32, StoreError> {
+        let here = chunk.summary()?.pieces;
+        let is_wrong = |piece: &usize| {
+            self.digests[*piece] != here[*piece]
+                || ((self.pieces >> piece) & 1 == 1 && self.changed[*piece] > index)
+        };
+        Ok((0..PIECES as usize).filter(is_wrong).fold(0, |bits, piece| bits | 1 << piece))
+    }
+
     /// The pieces that have any block.
     fn present(&self) -> impl Iterator<Item = u32> + use<> {
         let pieces = self.pieces;
@@ -86,6 +103,9 @@ impl Manifest {
         }
         for entry in &self.chunks {
             entry.present().for_each(|piece| out.put_u32_le(entry.digests[piece as usize]));
+        }
+        for entry in &self.chunks {
+            entry.present().for_each(|piece| out.put_u64_le(entry.changed[piece as usize]));
         }
         let crc = crc32c(&out);
         out.put_u32_le(crc);
@@ -115,13 +135,26 @@ impl Manifest {
                 let id = take_chunk(&mut body)?;
                 body.advance(8);
                 let digest = body.get_u64_le();
-                Ok(Entry { id, digest, pieces: body.get_u32_le(), digests: [0; PIECES as usize] })
+                Ok(Entry {
+                    id,
+                    digest,
+                    pieces: body.get_u32_le(),
+                    digests: [0; PIECES as usize],
+                    changed: [u64::MAX; PIECES as usize],
+                })
             })
             .collect::<Result<Vec<Entry>, String>>()?;
         if !body.is_empty() {
             for entry in &mut chunks {
                 for piece in entry.present() {
                     entry.digests[piece as usize] = body.try_get_u32_le().map_err(short)?;
+                }
+            }
+        }
+        if !body.is_empty() {
+            for entry in &mut chunks {
+                for piece in entry.present() {
+                    entry.changed[piece as usize] = body.try_get_u64_le().map_err(short)?;
                 }
             }
         }
@@ -168,31 +201,39 @@ pub struct Source {
 }
 
 impl Source {
-    /// Returns a reader for the chunks as they are now, with the fence of the last checkpoint, and that
-    /// checkpoint.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn new(shared: Arc<Shared>) -> io::Result<(Checkpoint, Self)> {
-        let durable = shared.durable();
-        let checkpoint = Checkpoint { position: durable.position, membership: durable.membership };
-        let mut chunks = Vec::new();
-        for id in shared.store.present() {
-            let Some(chunk) = shared.store.get(id) else { continue };
-            let Summary { digest, pieces: digests } = chunk.summary().map_err(io::Error::from)?;
-            let pieces = digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
-            if pieces != 0 {
-                chunks.push(Entry { id, digest, pieces, digests });
-            }
-        }
-        let manifest = Manifest { position: durable.position, fence: durable.fence, chunks };
-        Ok((checkpoint, Self { shared, manifest }))
+    /// Returns the last checkpoint, and a reader for the chunks, with the fence of that checkpoint.
+    pub fn new(shared: Arc<Shared>) -> (Checkpoint, Self) {
+        let Meta { position, membership, fence, .. } = shared.durable();
+        (
+            Checkpoint { position, membership },
+            Self { shared, manifest: Manifest { position, fence, chunks: Vec::new() } },
+        )
     }
 }
 
+/// Lists the chunks as they are now, for a snapshot that covers the log up to `index`. Reads all their checksums. Blocks.
+fn list(shared: &Shared, index: u64) -> io::Result<Vec<Entry>> {
+    let mut chunks = Vec::new();
+    for id in shared.store.present() {
+        let Some(chunk) = shared.store.get(id) else { continue };
+        let Summary { digest, pieces: digests } = chunk.summary().map_err(io::Error::from)?;
+        let pieces = digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
+        // The receiver gets later changes from the log.
+        let changed = shared.ages().of(id).map(|changed| changed.min(index));
+        if pieces != 0 {
+            chunks.push(Entry { id, digest, pieces, digests, changed });
+        }
+    }
+    Ok(chunks)
+}
+
 impl SnapshotSource for Source {
-    fn manifest(&self) -> Bytes {
-        self.manifest.encode(self.shared.copyset, self.shared.level())
+    fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
+        let (shared, index) = (Arc::clone(&self.shared), index_of(self.manifest.position));
+        Box::pin(async move {
+            self.manifest.chunks = blocking(move || list(&shared, index)).await?;
+            Ok(self.manifest.encode(self.shared.copyset, self.shared.level()))
+        })
     }
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
@@ -300,7 +341,9 @@ impl SnapshotSink for Sink {
 /// Compares the manifest with the chunks that are here, and returns the missing items.
 fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec<u32>)> {
     let mut incoming = shared.incoming();
-    let transfer = incoming.begin(manifest.position, &shared.dir)?;
+    // What has arrived keeps its position until all of it was compared, because that may fail.
+    let before = incoming.position();
+    incoming.begin(before.or(manifest.position).min(manifest.position), &shared.dir)?;
     let mut partial = BTreeMap::new();
     let mut wanted = Vec::new();
     for (number, entry) in (0u32..).zip(&manifest.chunks) {
@@ -313,43 +356,38 @@ fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec
         }
     }
     incoming.keep_only(&manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), &shared.store);
+    let transfer = incoming.begin(manifest.position, &shared.dir)?;
     incoming.save(&shared.store, &shared.dir, shared.copyset)?;
     Ok((Gathering { manifest, transfer, partial }, wanted))
 }
 
 /// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece that it lacks.
-fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u32, crate::store::StoreError> {
-    let lacks = |chunk: &Chunk| -> Result<u32, crate::store::StoreError> {
-        let here = chunk.summary()?;
-        if here.digest == entry.digest {
-            return Ok(0);
-        }
-        // Without digests of pieces, everything is sent again.
-        let differs = |piece: &usize| {
-            let there = entry.digests[*piece];
-            there != here.pieces[*piece] || (there == 0 && (entry.pieces >> piece) & 1 == 1)
-        };
-        Ok((0..PIECES as usize).filter(differs).fold(0, |bits, piece| bits | 1 << piece))
-    };
-    let arrived = incoming.get(entry.id).map(|chunk| lacks(chunk)).transpose()?;
+fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u32, StoreError> {
+    let mut index = index_of(incoming.position());
+    let arrived = incoming.get(entry.id).map(|chunk| entry.wrong_in(chunk, index)).transpose()?;
     if arrived == Some(0) {
         return Ok(0);
     }
-    if let Some(living) = shared.store.get(entry.id)
-        && arrived
-            .is_none_or(|arrived| lacks(&living).is_ok_and(|lacks| lacks.count_ones() < arrived.count_ones()))
-    {
+    let applied = shared.ages().applied;
+    let is_better = |living: &Chunk| {
+        arrived.is_none_or(|arrived| {
+            entry.wrong_in(living, applied).is_ok_and(|wrong| wrong.count_ones() < arrived.count_ones())
+        })
+    };
+    if let Some(living) = shared.store.get(entry.id).filter(|living| is_better(living)) {
         incoming.put(shared.store.fork(&living)?, &shared.store);
+        index = applied;
     } else if arrived.is_none() {
         incoming.put(shared.store.chunk(entry.id, Arc::default()), &shared.store);
     }
     let Some(chunk) = incoming.get(entry.id) else { return Ok(entry.pieces) };
-    let lacks = lacks(chunk)?;
-    // Pieces that the sender does not have are not sent either.
-    for piece in (0..PIECES).filter(|piece| ((lacks & !entry.pieces) >> piece) & 1 == 1) {
+    let wrong = entry.wrong_in(chunk, index);
+    // Whatever stays here counts as up to date in the next transfer.
+    let cleared = *wrong.as_ref().unwrap_or(&u32::MAX);
+    for piece in (0..PIECES).filter(|piece| (cleared >> piece) & 1 == 1) {
         chunk.clear_blocks(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
     }
-    Ok(lacks & entry.pieces)
+    Ok(wrong? & entry.pieces)
 }
 
 impl Gathering {

@@ -116,7 +116,7 @@ async fn a_deleted_volume_stays_deleted() {
 async fn copy(from: &Replica, to: &mut Replica, limit: usize) -> usize {
     let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut sink = to.machine.snapshot_sink().expect("sink");
-    let wanted = sink.begin(source.manifest()).await.expect("begins");
+    let wanted = sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
     for item in wanted.iter().take(limit) {
         let data = source.read(*item).await.expect("reads");
         assert!(data.len() <= 1 << 20);
@@ -180,7 +180,7 @@ async fn old_entries_that_are_applied_while_a_copy_arrives_do_not_spoil_it() {
 
     let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut sink = to.machine.snapshot_sink().expect("sink");
-    let wanted = sink.begin(source.manifest()).await.expect("begins");
+    let wanted = sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
     assert_eq!(wanted.len(), 1, "three chunks are there already");
     // Old entries that were still in the log here. The sender's entries come after them.
     assert_eq!(to.apply(4, write(chunk(1, 1), 2, 4, 1, 5), b"older").await, Ok(()));
@@ -232,9 +232,9 @@ async fn a_snapshot_that_another_transfer_replaced_is_not_installed() {
     to.checkpoint(3).await;
     assert_eq!(copy(&from, &mut to, 9).await, 2);
     let (before, present) = (to.machine.checkpoint(), to.shared.store.present());
-    let (_, source) = from.machine.snapshot_source().expect("source");
+    let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut next = to.machine.snapshot_sink().expect("sink");
-    next.begin(source.manifest()).await.expect("begins");
+    next.begin(source.manifest().await.expect("lists")).await.expect("begins");
     to.machine.installed(from.machine.checkpoint()).await.expect_err("it guards its chunks no more");
     drop(next);
     for _ in 0..2 {
@@ -313,10 +313,14 @@ async fn a_checkpoint_that_ends_after_a_snapshot_came_does_not_go_back_behind_it
 async fn a_transfer_that_the_log_has_overtaken_lets_go_of_its_chunks() {
     let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
     let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
-    assert_eq!(to.apply(4, write(chunk(1, 2), 2, 6, 6, 5), b"added").await, Ok(()));
-    let (_, source) = from.machine.snapshot_source().expect("source");
+    assert_eq!(to.apply(5, write(chunk(1, 0), 2, 5, 1, 5), b"newer").await, Ok(()));
+    let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut sink = to.machine.snapshot_sink().expect("sink");
-    assert_eq!(sink.begin(source.manifest()).await.expect("begins").len(), 1, "two are there already");
+    assert_eq!(
+        sink.begin(source.manifest().await.expect("lists")).await.expect("begins").len(),
+        1,
+        "two are there already"
+    );
     let is_kept = |to: &Replica| to.shared.incoming().get(chunk(1, 1)).is_some();
     assert_eq!(to.apply(6, write(chunk(1, 1), 2, 7, 6, 5), b"67890").await, Ok(()));
     assert!(is_kept(&to), "the snapshot may still come");

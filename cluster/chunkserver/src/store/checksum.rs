@@ -38,8 +38,7 @@ fn with_address(id: ChunkId, block: u32, crc: u32) -> u32 {
     }
 }
 
-/// CRC-64/NVME of which blocks are there, and of their checksums. If the digests of a chunk are equal on two
-/// replicas, so is the content, wherever it lies.
+/// CRC-64/NVME of which blocks are there, and of their checksums. It does not depend on where they lie.
 pub fn digest(map: &Map, table: &[u32]) -> u64 {
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
     for word in map.words() {

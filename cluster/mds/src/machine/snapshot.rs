@@ -84,9 +84,11 @@ impl Source {
 }
 
 impl SnapshotSource for Source {
-    fn manifest(&self) -> Bytes {
+    fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
         let manifest = Manifest { v: VERSIONS.at(self.level), bytes: self.dump.len() as u64 };
-        serde_json::to_vec(&manifest).expect("two numbers can be written").into()
+        Box::pin(std::future::ready(Ok(serde_json::to_vec(&manifest)
+            .expect("two numbers can be written")
+            .into())))
     }
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {

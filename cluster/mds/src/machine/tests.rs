@@ -62,7 +62,7 @@ async fn a_snapshot_carries_the_state_and_its_position() {
     receiver.apply(vec![(at(1), create("to-be-replaced"))]).await.expect("applied");
     let (_, mut source) = sender.snapshot_source().expect("source");
     let mut sink = receiver.snapshot_sink().expect("sink");
-    for item in sink.begin(source.manifest()).await.expect("begins") {
+    for item in sink.begin(source.manifest().await.expect("lists")).await.expect("begins") {
         sink.write(item, source.read(item).await.expect("read")).await.expect("written");
     }
     sink.finish().await.expect("finished");
@@ -81,9 +81,9 @@ async fn an_incomplete_snapshot_is_refused() {
     let dir = tempfile::tempdir().expect("directory");
     let mut sender = machine(dir.path());
     sender.apply(vec![(at(1), create("a"))]).await.expect("applied");
-    let (_, source) = sender.snapshot_source().expect("source");
+    let (_, mut source) = sender.snapshot_source().expect("source");
     let mut sink = sender.snapshot_sink().expect("sink");
-    sink.begin(source.manifest()).await.expect("begins");
+    sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
     sink.write(0, Bytes::from_static(b"{}")).await.expect("written");
     assert!(sink.finish().await.expect_err("refused").to_string().contains("incomplete"));
     assert_eq!(names(&machine_again(sender, dir.path())), ["a"]);

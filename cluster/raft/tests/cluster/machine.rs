@@ -138,8 +138,8 @@ struct Source {
 }
 
 impl SnapshotSource for Source {
-    fn manifest(&self) -> Bytes {
-        Bytes::copy_from_slice(&(self.items.len() as u32).to_le_bytes())
+    fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(std::future::ready(Ok(Bytes::copy_from_slice(&(self.items.len() as u32).to_le_bytes()))))
     }
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {

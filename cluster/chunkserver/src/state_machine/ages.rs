@@ -1,0 +1,48 @@
+//! When each piece of a chunk was last changed, as an index of the log. In memory only.
+//!
+//! Told by the state machine, asked by the snapshot. Pure. Equal checksums do not prove that a replica has a piece already: a
+//! block that ends with its own crc32c, as ext4's extent blocks do, has the same checksum whatever it contains. The log's indexes
+//! prove it (`replicas_identical`).
+
+use crate::store::chunk::{PIECE_BLOCKS, PIECES};
+use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::{ChunkId, ChunkRange, VolumeId};
+use std::collections::BTreeMap;
+
+const PIECE_BYTES: u32 = PIECE_BLOCKS * CHUNK_BLOCK_BYTES;
+
+/// For each piece of a chunk, an index after which no entry has changed it.
+pub type Changed = [u64; PIECES as usize];
+
+/// The ages of a replica's pieces: 256 bytes for each chunk that was changed since the start.
+pub struct Ages {
+    /// What entries up to here have changed is not known.
+    since: u64,
+    /// Entries up to here are applied completely.
+    pub applied: u64,
+    chunks: BTreeMap<ChunkId, Changed>,
+}
+
+impl Ages {
+    /// The ages of a state that comes from a checkpoint at this index.
+    pub fn since(index: u64) -> Self {
+        Self { since: index, applied: index, chunks: BTreeMap::new() }
+    }
+
+    /// Notes that the entry `index` changes a range.
+    pub fn note(&mut self, chunk: ChunkId, range: ChunkRange, index: u64) {
+        let changed = self.chunks.entry(chunk).or_insert([self.since; PIECES as usize]);
+        changed[(range.offset() / PIECE_BYTES) as usize..range.end().div_ceil(PIECE_BYTES) as usize]
+            .fill(index);
+    }
+
+    /// Forgets a deleted volume, which is never written again.
+    pub fn forget(&mut self, volume: VolumeId) {
+        self.chunks.retain(|chunk, _| chunk.volume != volume);
+    }
+
+    /// Returns when the pieces of a chunk were last changed, at the latest.
+    pub fn of(&self, chunk: ChunkId) -> Changed {
+        self.chunks.get(&chunk).copied().unwrap_or([self.since; PIECES as usize])
+    }
+}

@@ -1,0 +1,171 @@
+//! When the groups of a host make checkpoints, and how much of their logs they purge.
+//!
+//! Called by `pulse` all the time, by `host` at a shutdown, and by `group` for a user that needs disk space. `bounded`: what is
+//! kept for the receivers of snapshots has a limit for each group, and one for the whole log.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::Semaphore;
+
+use crate::command::NodeId;
+use crate::error::RaftError;
+use crate::host::{CAUGHT_UP_ENTRIES, HostState};
+use crate::member::Member;
+use crate::pulse::poke;
+use crate::types::LogId;
+
+/// Checkpoints that are made at once. Each syncs many files.
+const CHECKPOINTS_AT_ONCE: usize = 2;
+/// As above, while writes wait for the room that checkpoints free.
+pub(crate) const HURRIED_CHECKPOINTS: usize = 8;
+/// A group keeps at most the log of so many checkpoints for receivers of snapshots: 2 GiB by default.
+const KEPT_CHECKPOINTS: u64 = 32;
+/// Between two checkpoints the log grows by at least this many times what a checkpoint writes again of data at rest.
+const LOG_PER_REWRITTEN: u64 = 16;
+
+/// What a group's log needs now.
+enum Due {
+    Nothing,
+    /// A purge. The checkpoint already covers the entries that keep old segments in use.
+    Purge(u64),
+    Checkpoint(Purge),
+}
+
+/// Returns the last entry that may be purged without outrunning a receiver of a snapshot, if they are within their limit.
+fn purgeable(member: &Member, checkpoint_log_bytes: u64) -> u64 {
+    let lagging = |node: NodeId| {
+        let raft = member.raft.borrow_watched();
+        let has = raft.replication.as_ref()?.get(&node.0)?.map_or(0, |id| id.index);
+        let lacks_purged = raft.purged.is_some_and(|purged| has < purged.index);
+        (lacks_purged || has + CAUGHT_UP_ENTRIES < raft.last_log_index?).then_some(has)
+    };
+    let limit = checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS);
+    let unneeded = member.receivers.unneeded(lagging, tokio::time::Instant::now());
+    unneeded
+        .filter(|index| member.log.bytes_after(*index).is_some_and(|bytes| bytes <= limit))
+        .unwrap_or(u64::MAX)
+}
+
+/// `pinned` is the last entry that the log as a whole wants to be rid of.
+fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
+    let purgeable = purgeable(member, host.checkpoint_log_bytes);
+    let pinned = pinned.filter(|index| *index <= purgeable || host.wal.is_overgrown());
+    let is_worth_it = member.log.bytes_since_checkpoint() >= LOG_PER_REWRITTEN * member.log.rewritten();
+    let is_saved = |index| member.raft.borrow_watched().snapshot.is_some_and(|id| id.index >= index);
+    let at_rest = || {
+        member.log.large_at_rest().filter(|index| *index <= purgeable && (is_worth_it || is_saved(*index)))
+    };
+    let Some(pinned) = pinned.or_else(at_rest) else {
+        let is_long = is_worth_it && member.log.bytes_since_checkpoint() >= host.checkpoint_log_bytes;
+        // After a start the log may be long before any of it is applied.
+        let is_due = is_long && member.has_unsaved();
+        return if is_due { Due::Checkpoint(Purge::Usual(host.checkpoint_log_bytes)) } else { Due::Nothing };
+    };
+    let raft = member.raft.borrow_watched();
+    let covers = |id: &Option<LogId>| id.as_ref().is_some_and(|id| id.index >= pinned);
+    match (covers(&raft.snapshot), covers(&raft.last_applied)) {
+        (true, _) => Due::Purge(pinned),
+        (false, true) => Due::Checkpoint(Purge::Upto(pinned)),
+        // The remaining entries will be applied soon, unless the log has no room for the entries that commit
+        // them.
+        (false, false) if host.wal.spare() => Due::Nothing,
+        (false, false) => Due::Checkpoint(Purge::Upto(pinned)),
+    }
+}
+
+/// Starts the checkpoints that are due and may run now. Returns true if the log waits for any.
+pub(crate) fn start_checkpoints(
+    host: &Arc<HostState>,
+    members: &[Arc<Member>],
+    permits: &Arc<Semaphore>,
+) -> bool {
+    let pinning: HashMap<_, _> = host.wal.pinning().into_iter().collect();
+    let at_once = if host.wal.spare() { CHECKPOINTS_AT_ONCE } else { HURRIED_CHECKPOINTS };
+    for member in members {
+        let purge = match due(host, member, pinning.get(&member.id).copied()) {
+            Due::Nothing => continue,
+            Due::Purge(index) => {
+                // A leader purges only what its followers have, so it may have to be asked again.
+                let purge = async {
+                    let _ = member.replica.purge(index).await;
+                };
+                poke(member, purge);
+                continue;
+            }
+            Due::Checkpoint(purge) => purge,
+        };
+        let is_allowed = HURRIED_CHECKPOINTS - permits.available_permits() < at_once;
+        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| is_allowed) else { break };
+        if member.checkpointing.try_lock().is_err() {
+            continue;
+        }
+        let member = member.clone();
+        tokio::spawn(async move {
+            if let Err(error) = checkpoint(&member, purge).await {
+                tracing::warn!(group = %member.id, %error, "checkpoint was not made");
+            }
+            drop(permit);
+        });
+    }
+    !pinning.is_empty()
+}
+
+/// How much of the log is purged after a checkpoint. Followers that were away briefly catch up from what is
+/// kept, without a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purge {
+    /// Everything that the checkpoint covers.
+    All,
+    /// For a group that makes checkpoints after this many bytes: half as many stay, and what receivers of snapshots need.
+    Usual(u64),
+    /// Up to this entry.
+    Upto(u64),
+}
+
+/// Builds a checkpoint of what is applied now, then purges the log up to it.
+pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), RaftError> {
+    let _one = member.checkpointing.lock().await;
+    let mut raft = member.raft.clone();
+    let Some(applied) = raft.borrow_watched().last_applied else { return Ok(()) };
+    // An existing checkpoint will do if it covers everything that is to be purged.
+    let target = match purge {
+        Purge::Upto(index) => applied.index.min(index),
+        Purge::All | Purge::Usual(_) => applied.index,
+    };
+    let mut ask_at = tokio::time::Instant::now();
+    let built = loop {
+        let (built, running) = {
+            let now = raft.borrow_and_update();
+            (now.snapshot, now.running_state.clone())
+        };
+        running.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
+        match built {
+            Some(built) if built.index >= target => break built,
+            // Asked again from time to time, because the build under way may be of an older state.
+            _ if ask_at <= tokio::time::Instant::now() => {
+                member.replica.build_checkpoint().await?;
+                ask_at = tokio::time::Instant::now() + member.timing.heartbeat;
+            }
+            _ => {}
+        }
+        // Every change of the replica's state ends this wait.
+        let changed = tokio::time::timeout_at(ask_at, raft.changed()).await;
+        if let Ok(Err(_)) = changed {
+            return Err(RaftError::Stopped("replica stopped".to_owned()));
+        }
+    };
+    let upto = match purge {
+        Purge::All => Some(built.index),
+        Purge::Usual(bytes) => member
+            .log
+            .purge_to_keep(bytes / 2)
+            .map(|index| index.min(built.index).min(purgeable(member, bytes))),
+        Purge::Upto(index) => Some(index.min(built.index)),
+    };
+    match upto {
+        Some(index) => member.replica.purge(index).await,
+        None => Ok(()),
+    }
+}

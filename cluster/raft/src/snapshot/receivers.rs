@@ -1,0 +1,172 @@
+//! The replicas that a leader fills by snapshots, and what makes that end while clients keep writing.
+//!
+//! Told by `snapshot::send`. Asked by `checkpoints` before a purge, and by `group` before a proposal.
+//!
+//! A receiver needs the log from its snapshot on, so that part is kept until it has caught up. The log has limits, though. If it
+//! has to be purged, the receiver is *outrun* and needs another snapshot, of what has changed meanwhile. Usually that one is far
+//! smaller. If it is not, the group's proposals are paced by the transfer, so that the next one is.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::command::NodeId;
+
+/// Between transfers, a receiver is forgotten if it takes no entry for this long. That is enough for a restart.
+const IDLE_LIMIT: Duration = Duration::from_secs(30);
+/// Items that are sent for each paced proposal. Most proposals change one item, so the next snapshot is half as large.
+const ITEMS_PER_PROPOSAL: u64 = 2;
+/// Longest wait of a paced proposal, well below the time that clients give one attempt.
+const PACE_LIMIT: Duration = Duration::from_millis(250);
+
+/// The receivers of one group.
+#[derive(Default)]
+pub(crate) struct Receivers {
+    all: Mutex<HashMap<NodeId, Receiver>>,
+    /// Transfers that pace proposals now.
+    pacing: AtomicUsize,
+    turn: Notify,
+}
+
+struct Receiver {
+    /// It needs the entries after this one.
+    has: u64,
+    /// Its transfers under way. One that was cancelled may end after the next has begun.
+    transfers: usize,
+    /// When a transfer last ended, or it last took entries.
+    moved: Instant,
+    /// Items of the last snapshot that it has installed.
+    installed: Option<usize>,
+}
+
+/// A transfer under way.
+pub(super) struct Sending<'a> {
+    receivers: &'a Receivers,
+    node: NodeId,
+    items: usize,
+    sent: u64,
+    is_pacing: bool,
+}
+
+impl Receivers {
+    /// Notes that `node` gets a snapshot that covers the log up to `index`.
+    pub(super) fn begin(&self, node: NodeId, index: u64) -> Sending<'_> {
+        let mut all = self.all();
+        let receiver = all.entry(node).or_insert(Receiver {
+            has: index,
+            transfers: 0,
+            moved: Instant::now(),
+            installed: None,
+        });
+        receiver.has = index;
+        receiver.transfers += 1;
+        Sending { receivers: self, node, items: 0, sent: 0, is_pacing: false }
+    }
+
+    /// Returns the last entry that no receiver needs; `None` if there is no receiver. `lagging` returns the last entry that a
+    /// replica has, or `None` if it has caught up or is none of this leader's.
+    pub(crate) fn unneeded(&self, lagging: impl Fn(NodeId) -> Option<u64>, now: Instant) -> Option<u64> {
+        let mut all = self.all();
+        all.retain(|node, receiver| {
+            if receiver.transfers > 0 {
+                return true;
+            }
+            let Some(has) = lagging(*node) else { return false };
+            if has > receiver.has {
+                (receiver.has, receiver.moved) = (has, now);
+            }
+            now < receiver.moved + IDLE_LIMIT
+        });
+        all.values().map(|receiver| receiver.has).min()
+    }
+
+    /// Waits for the turn of a proposal if a transfer paces them. Returns whether one does.
+    pub(crate) async fn pace(&self) -> bool {
+        let is_paced = self.pacing.load(Ordering::Relaxed) > 0;
+        if is_paced {
+            // Clients must not depend on a transfer that is stuck.
+            let _ = tokio::time::timeout(PACE_LIMIT, self.turn.notified()).await;
+        }
+        is_paced
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<NodeId, Receiver>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Sending<'_> {
+    /// Notes how many items the receiver needs. Returns whether this transfer paces proposals.
+    pub(super) fn needs(&mut self, items: usize) -> bool {
+        let before = self.receivers.all().get(&self.node).and_then(|receiver| receiver.installed);
+        self.items = items;
+        self.is_pacing = before.is_some_and(|before| items > before / 2);
+        self.receivers.pacing.fetch_add(self.is_pacing.into(), Ordering::Relaxed);
+        self.is_pacing
+    }
+
+    /// Notes that an item was sent.
+    pub(super) fn sent(&mut self) {
+        self.sent += 1;
+        if self.is_pacing && self.sent.is_multiple_of(ITEMS_PER_PROPOSAL) {
+            self.receivers.turn.notify_one();
+        }
+    }
+
+    /// Notes that the receiver has installed the snapshot.
+    pub(super) fn installed(self) {
+        if let Some(receiver) = self.receivers.all().get_mut(&self.node) {
+            receiver.installed = Some(self.items);
+        }
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        if let Some(receiver) = self.receivers.all().get_mut(&self.node) {
+            receiver.transfers -= 1;
+            receiver.moved = Instant::now();
+        }
+        if self.is_pacing {
+            self.receivers.pacing.fetch_sub(1, Ordering::Relaxed);
+            self.receivers.turn.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(4);
+
+    #[test]
+    fn the_log_is_kept_until_a_receiver_has_caught_up_or_stands_still() {
+        let receivers = Receivers::default();
+        let sending = receivers.begin(NODE, 10);
+        assert_eq!(receivers.unneeded(|_| Some(0), Instant::now() + 2 * IDLE_LIMIT), Some(10));
+        sending.installed();
+        let now = Instant::now();
+        assert_eq!(receivers.unneeded(|_| Some(15), now + IDLE_LIMIT), Some(15));
+        assert_eq!(receivers.unneeded(|_| Some(15), now + 2 * IDLE_LIMIT), None);
+        receivers.begin(NODE, 20).installed();
+        assert_eq!(receivers.unneeded(|_| None, now), None);
+    }
+
+    #[tokio::test]
+    async fn proposals_are_paced_only_while_snapshots_do_not_shrink() {
+        let receivers = Receivers::default();
+        for (items, is_paced) in [(100, false), (50, false), (26, true), (13, false)] {
+            let mut sending = receivers.begin(NODE, 1);
+            assert_eq!(sending.needs(items), is_paced, "items={items}");
+            (0..items).for_each(|_| sending.sent());
+            assert_eq!(receivers.pace().await, is_paced, "items={items}");
+            sending.installed();
+            assert!(!receivers.pace().await);
+        }
+    }
+}
