@@ -10,6 +10,7 @@ use crate::metrics::Metrics;
 use crate::store::threads::will_wait;
 use crate::strangers::Strangers;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_process::shortage::Shortage;
 use spline_types::{ChunkOp, Fault, Invalid, Unavailable};
 use spline_wire::chunk::{Reply, decode_request, encode_extents};
@@ -18,7 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -45,7 +46,7 @@ pub struct Service {
     pub strangers: Arc<Strangers>,
     /// Ends the service.
     pub stop: CancellationToken,
-    /// Tasks of connections and requests.
+    /// Tasks of connections. Each carries out its own requests, because a task for each would wake other threads.
     pub tasks: TaskTracker,
 }
 
@@ -97,20 +98,18 @@ impl Service {
     async fn serve(self: &Arc<Self>, stream: TcpStream) -> Result<(), WireError> {
         let level = self.copysets.disk().level.get();
         let (sender, mut receiver) = spline_wire::accept(stream, &self.identity, level, GREETING).await?;
-        let turns = Arc::new(Semaphore::new(REQUESTS));
-        loop {
+        let mut running = FuturesUnordered::new();
+        let mut stopped = std::pin::pin!(self.stop.cancelled());
+        let ended = loop {
             let frame = tokio::select! {
-                () = self.stop.cancelled() => return Ok(()),
-                frame = receiver.next() => frame?,
+                biased;
+                () = &mut stopped => break Ok(()),
+                Some(()) = running.next() => continue,
+                frame = receiver.next(), if running.len() < REQUESTS => frame,
             };
-            let Some(frame) = frame else { return Ok(()) };
+            let Ok(Some(frame)) = frame else { break frame.map(drop) };
             match frame.kind {
-                Kind::ChunkRequest => {
-                    let Ok(turn) = Arc::clone(&turns).acquire_owned().await else { return Ok(()) };
-                    let service = Arc::clone(self);
-                    let sender = sender.clone();
-                    self.tasks.spawn(async move { service.chunk_request(frame, &sender, turn).await });
-                }
+                Kind::ChunkRequest => running.push(self.chunk_request(frame, &sender)),
                 Kind::RaftRequest => self.copysets.host().handle(frame, &sender).await,
                 Kind::ChunkReply
                 | Kind::RaftReply
@@ -121,10 +120,14 @@ impl Service {
                     tracing::debug!(kind = ?frame.kind, "unexpected frame, ignored");
                 }
             }
-        }
+        };
+        // A change that was proposed must keep its reserved space until it is applied.
+        drop(receiver);
+        while running.next().await.is_some() {}
+        ended
     }
 
-    async fn chunk_request(&self, frame: Frame, sender: &FrameSender, _turn: OwnedSemaphorePermit) {
+    async fn chunk_request(&self, frame: Frame, sender: &FrameSender) {
         let request = frame.request;
         let (reply, payload) = self.answer(frame).await;
         self.metrics.request_bytes.inc_by(payload.as_ref().map_or(0, Bytes::len) as u64);
