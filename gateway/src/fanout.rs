@@ -87,7 +87,7 @@ pub(crate) async fn execute<C: Chunks>(
         }
     }
     if joined.has_holes && joined.fault.is_none() {
-        chunks.confirm().await?;
+        Box::pin(chunks.confirm()).await?;
     }
     joined.finish()
 }
@@ -130,7 +130,8 @@ async fn serve<C: Chunks>(chunks: &C, op: ChunkOp, piece: Piece, payload: Bytes)
     };
     let copysets = match chunks.allocated(span.segment) {
         Some(copysets) => copysets,
-        None => chunks.allocate(span.segment).await?,
+        // Calls of the metadata server are boxed: their state is large, and would be moved with every request.
+        None => Box::pin(chunks.allocate(span.segment)).await?,
     };
     // A segment has one copyset for each of its chunks. If one is missing, the metadata server has a defect.
     let copyset = *copysets.get(span.place).ok_or(Fault::Internal)?;

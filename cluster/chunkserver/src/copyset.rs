@@ -250,7 +250,8 @@ impl Copyset {
             let lease = self.group.read_lease().await.map_err(fault_of)?;
             self.check_epoch(&command)?;
             if self.known_epoch(&command) < command.fence.epoch {
-                self.log_epoch(&command).await?;
+                // The rare cases are boxed, so that the state of every request stays small.
+                Box::pin(self.log_epoch(&command)).await?;
                 continue;
             }
             let outcome = self.read_mending(command).await;
@@ -258,7 +259,7 @@ impl Copyset {
             if lease.still_held() {
                 return match outcome {
                     Ok(outcome) => Ok(outcome),
-                    Err(error) => Err(self.read_failed(&command, error).await),
+                    Err(error) => Err(Box::pin(self.read_failed(&command, error)).await),
                 };
             }
         }
@@ -270,7 +271,7 @@ impl Copyset {
         let mut outcome = self.read_here(command).await;
         for _ in 0..MENDS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
-            if !mend::mend(&self.shared, &self.group, &self.server, chunk, block).await {
+            if !Box::pin(self.mend(chunk, block)).await {
                 break;
             }
             outcome = self.read_here(command).await;

@@ -132,7 +132,8 @@ impl Caller {
     ) -> Result<Frame, CallError> {
         let link = match self.0.current() {
             Some(link) => link,
-            None => self.0.connected(deadline).await?,
+            // Boxed, so that the state of every call stays small.
+            None => Box::pin(self.0.connected(deadline)).await?,
         };
         let (mut call, reply) = link.register()?;
         let received = link.shared.received.load(Ordering::Relaxed);
