@@ -121,7 +121,14 @@ impl<S: StateMachine> Replica for Raft<TypeConfig, Adapter<S>> {
     fn add_learner(&self, node: u64) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let added = Raft::add_learner(self, node, EmptyNode::new(), true).await;
-            added.map(drop).map_err(|e| RaftError::Refused(e.to_string()))
+            let added = added.map_err(|e| RaftError::Refused(e.to_string()))?.log_id;
+            // openraft only counts entries. If the log is short, it is content with a learner that has not even its snapshot.
+            let is_filled = |raft: &openraft::RaftMetrics<TypeConfig>| {
+                let has = raft.replication.as_ref().and_then(|peers| peers.get(&node));
+                has.is_none_or(|has| *has >= Some(added))
+            };
+            let filled = self.wait(None).metrics(is_filled, "the learner has the entry that added it").await;
+            filled.map(drop).map_err(|e| RaftError::Stopped(e.to_string()))
         })
     }
 
