@@ -116,8 +116,11 @@ fn write(client: &mut Connection, offset: u64, data: &[u8]) -> anyhow::Result<()
 
 #[test]
 fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
-    let mut lab = Lab::new("checkpoint_log = \"2M\"\nsnapshot_rate = \"2M\"\n", 16)?;
-    let newcomer = lab.rebuild_under_writes(16, block::BYTES)?;
+    let mut lab = Lab::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
+    // Several checkpoints during the copy, but less than the leader keeps, however fast the machine is.
+    lab.cluster.spline(&["cluster", "upgrade"])?;
+    lab.cluster.spline(&["volume", "set", "disk", "--iops", "300"])?;
+    let newcomer = lab.rebuild_under_writes(16, 16 << 10)?;
     assert_eq!(lab.cluster.metric(newcomer, RECEIVED)?, 16.0);
     assert_eq!(lab.cluster.metric_of_all("spline_raft_proposals_paced_total"), 0.0);
     Ok(())
@@ -174,23 +177,39 @@ fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -
     Ok(())
 }
 
-#[test]
-fn a_replica_whose_log_names_damaged_data_is_replaced() -> anyhow::Result<()> {
+fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     let mut lab = Lab::new("", 0)?;
     let large =
         |first: u64| (first..first + 16).flat_map(|number| block::fill(number, 1)).collect::<Vec<_>>();
-    // While another one is down, the victim has logged every write that is answered. Only the last entry is read at a start.
+    // While another one is down, the victim has logged every write that is answered.
     lab.cluster.chunkservers[0].kill9()?;
     for first in [0, 16] {
         write(&mut lab.client, first * block::BYTES as u64, &large(first))?;
     }
     lab.cluster.chunkservers[VICTIM].kill9()?;
-    lab.cluster.chunkservers[0].start()?;
-    write(&mut lab.client, PIECE, &block::fill(99, 1))?;
-    damage(&lab.cluster, VICTIM, 3)?;
+    lab.cluster.chunkservers[1].kill9()?;
+    if !is_running {
+        damage(&lab.cluster, VICTIM, 3)?;
+    }
+    // Alone, it applies nothing.
     lab.cluster.chunkservers[VICTIM].start()?;
+    wait_until("the victim to serve", RECOVERY_LIMIT, || lab.cluster.metrics_page(VICTIM).map(Some))?;
+    if is_running {
+        damage(&lab.cluster, VICTIM, 3)?;
+    }
+    (0..VICTIM).try_for_each(|server| lab.cluster.chunkservers[server].start())?;
     lab.wait_until_victim_has(&block::fill(3, 1))?;
     let said = lab.cluster.chunkservers[VICTIM].log()?;
-    ensure!(said.contains("replica stops: its log is damaged"), "{said}");
+    ensure!(said.contains("its log is damaged, it will be replaced"), "{said}");
     lab.cluster.spline(&["cluster", "status", "--wait", "1min"]).map(drop)
+}
+
+#[test]
+fn a_replica_that_starts_with_damaged_data_of_its_log_is_replaced() -> anyhow::Result<()> {
+    log_names_damaged_data(false)
+}
+
+#[test]
+fn a_replica_that_finds_damaged_data_of_its_log_later_is_replaced() -> anyhow::Result<()> {
+    log_names_damaged_data(true)
 }
