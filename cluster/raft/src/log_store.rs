@@ -324,12 +324,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 last = Some(entry.log_id);
                 if let EntryPayload::Normal(placed) = &mut entry.payload {
                     Place::join(&mut places, placed.place.take());
+                    // A bundle may be as long, but all of it lies in the log.
+                    if !placed.is_bundle && placed.command.payload.len() >= LARGE_BYTES {
+                        large = Some((entry.log_id.index, Moment::now()));
+                    }
                 }
                 let (index, header, command) = codec::encode_entry(entry, level);
                 bytes += (header.len() + command.bytes()) as u64;
-                if command.payload.len() >= LARGE_BYTES {
-                    large = Some((index, Moment::now()));
-                }
+
                 WalEntry { index, header, command }
             })
             .collect();
