@@ -142,6 +142,7 @@ impl Group {
             Refusal::Idle => ProposeError::NotLeader { leader: self.other_leader() },
             Refusal::Final(error) => error,
         });
+        self.member.free_entries();
         match &outcome {
             Ok(_) => metrics.propose_seconds.observe(begun.elapsed().as_secs_f64()),
             Err(_) => {

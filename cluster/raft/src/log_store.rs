@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -53,6 +54,8 @@ pub(crate) struct LogStore {
 struct Tail {
     state: Mutex<State>,
     durable: Notify,
+    /// Entries before this one need not be in memory.
+    uncached: AtomicU64,
 }
 
 #[derive(Default)]
@@ -99,7 +102,8 @@ impl LogStore {
     pub(crate) fn open(wal: Wal, group: GroupId, level: ClusterLevel) -> io::Result<LogStore> {
         let found = wal.group(group).unwrap_or_default();
         let state = recover(&wal, group, &found)?;
-        let tail = Arc::new(Tail { state: Mutex::new(state), durable: Notify::new() });
+        let tail =
+            Arc::new(Tail { state: Mutex::new(state), durable: Notify::new(), uncached: AtomicU64::new(0) });
         Ok(LogStore { group, wal, level, tail })
     }
 
@@ -118,6 +122,14 @@ impl LogStore {
                 }
             }
             notified.await;
+        }
+    }
+
+    /// Frees the memory of entries up to `index`. They can still be read from the disk.
+    pub(crate) fn uncache(&self, index: u64) {
+        let from = self.tail.uncached.fetch_max(index + 1, Ordering::Relaxed);
+        if from <= index {
+            self.wal.uncache(self.group, from..index + 1);
         }
     }
 

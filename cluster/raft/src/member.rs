@@ -214,6 +214,18 @@ impl Member {
         !self.stopped.load(Ordering::Acquire) && self.raft.borrow_watched().running_state.is_ok()
     }
 
+    /// Frees entries that are applied here and that all followers have. The next requests then get memory that is still in the
+    /// processor's cache.
+    pub(crate) fn free_entries(&self) {
+        let done = {
+            let raft = self.raft.borrow_watched();
+            raft.replication.iter().flatten().map(|(_, has)| *has).fold(raft.last_applied, Option::min)
+        };
+        if let Some(done) = done {
+            self.log.uncache(done.index);
+        }
+    }
+
     /// Whether anything was applied since the last checkpoint.
     pub(crate) fn has_unsaved(&self) -> bool {
         let raft = self.raft.borrow_watched();

@@ -215,6 +215,11 @@ impl Wal {
         found.into_iter().map(cached).collect()
     }
 
+    /// Frees the memory of the durable entries of `range`, because they will probably not be read again.
+    pub fn uncache(&self, group: GroupId, range: Range<u64>) {
+        self.open.shared.lock().uncache(group, range);
+    }
+
     /// Whether the place of all data exists that lies outside of the log and that the group's entries name.
     pub fn has_all_bulk(&self, group: GroupId) -> bool {
         let found = self.open.shared.lock().find(group, 0, u64::MAX, u64::MAX);

@@ -119,7 +119,7 @@ fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
     let mut lab = Lab::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
     // Several checkpoints during the copy, but less than the leader keeps, however fast the machine is.
     lab.cluster.spline(&["cluster", "upgrade"])?;
-    lab.cluster.spline(&["volume", "set", "disk", "--iops", "300"])?;
+    lab.cluster.spline(&["volume", "set", "disk", "iops=300"])?;
     let newcomer = lab.rebuild_under_writes(16, 16 << 10)?;
     assert_eq!(lab.cluster.metric(newcomer, RECEIVED)?, 16.0);
     assert_eq!(lab.cluster.metric_of_all("spline_raft_proposals_paced_total"), 0.0);

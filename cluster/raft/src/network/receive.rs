@@ -63,6 +63,7 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
     match request {
         Request::Append(append, lease) => {
             member.metrics.appends_received.inc();
+            member.free_entries();
             let leader = append.vote.leader_id;
             let begun = member.promise.append_begins(lease);
             let answer = member.replica.append(append).await;

@@ -288,6 +288,16 @@ impl State {
         true
     }
 
+    /// Evicts the durable entries of `range`.
+    pub(super) fn uncache(&mut self, group: GroupId, range: std::ops::Range<u64>) {
+        let Some(Group { view, .. }) = self.groups.get_mut(&group) else { return };
+        for index in range.start.max(view.first())..range.end.min(view.next()) {
+            if let Some(slot) = view.slot_mut(index).filter(|slot| slot.location.is_some()) {
+                self.cache.subtract(slot.cached.take().as_ref().map_or(0, cost));
+            }
+        }
+    }
+
     /// Evicts entries until the cache is within its limit.
     pub(super) fn shrink_cache(&mut self) {
         let groups = &mut self.groups;
