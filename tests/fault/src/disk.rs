@@ -1,10 +1,11 @@
-//! Finds and damages blocks on the disk of a chunkserver.
+//! Finds and damages blocks on the disk of a chunkserver, or checks that none is damaged.
 //!
 //! Called by tests of damage. The blocks are those of [`crate::block`].
 
 use crate::block;
-use anyhow::Context;
-use spline_harness::Cluster;
+use crate::workload::RECOVERY_LIMIT;
+use anyhow::{Context, ensure};
+use spline_harness::{Cluster, wait_until};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -33,4 +34,23 @@ pub fn damage(cluster: &Cluster, chunkserver: usize, number: u64) -> anyhow::Res
     let (file, offset) = find(cluster, chunkserver, &bytes)?.context("no such block")?;
     let file = fs::File::options().write(true).open(file)?;
     Ok(file.write_all_at(&[bytes[100] ^ 4], offset + 100)?)
+}
+
+/// Checks that all replicas are the same, and that no block was ever damaged. Clients would notice neither: they read from leaders, which
+/// mend what they find.
+///
+/// # Errors
+/// What a check of all disks has found, or a chunkserver has logged.
+pub fn check_all_sound(cluster: &mut Cluster) -> anyhow::Result<()> {
+    cluster.wait_until_led()?;
+    // A replica that is still catching up can not be compared yet.
+    wait_until("a check of all disks", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
+    for server in &cluster.chunkservers {
+        let log = server.log()?;
+        let found = log.lines().find(|line| {
+            ["is damaged", "damaged block", "has other data"].iter().any(|text| line.contains(text))
+        });
+        ensure!(found.is_none(), "{}: {found:?}", server.name());
+    }
+    Ok(())
 }

@@ -1,9 +1,11 @@
 //! The workload of [`workload`](crate::workload) as a guest sends it: over virtqueues, with its data in its own memory.
 //!
-//! A guest's disk never reconnects, so a missing answer is a defect. So is an error, unless another gateway has the volume.
+//! A guest's disk never reconnects, so a missing answer is a defect. So is an error, unless another gateway has the volume or a disk is
+//! full.
 
 use crate::block;
 use crate::history::History;
+use crate::room::Room;
 use crate::tenure::Tenure;
 use crate::workload::{BLOCKS, DEPTH, EXPORT_BYTES, RECOVERY_LIMIT, offset};
 use anyhow::{Context, bail, ensure};
@@ -17,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Input/output error. A guest gets no special error for a lost session.
+/// Input/output error. A guest gets no special error for a lost session or a full disk.
 const EIO: i32 = -5;
 
 #[derive(Debug, Default)]
@@ -27,6 +29,7 @@ struct Told {
     longest_gap: AtomicU64,
     stop: AtomicBool,
     tenure: Tenure,
+    room: Room,
 }
 
 /// A running workload of a guest.
@@ -49,6 +52,11 @@ impl GuestLoad {
             outcome
         });
         Self { told, thread }
+    }
+
+    /// Decides whether its writes may be refused.
+    pub fn room(&self) -> &Room {
+        &self.told.room
     }
 
     /// Waits for `count` further answers.
@@ -141,11 +149,13 @@ impl Runner {
             self.told.longest_gap.fetch_max(gap, Ordering::AcqRel);
             for answer in std::mem::take(&mut answers) {
                 ensure!(matches!(answer.result, 0 | EIO), "guest got an error: result={}", answer.result);
-                if self.refused(answer.tag, answer.result == EIO)? {
-                    is_over = true;
-                    continue;
+                if answer.result != EIO || !self.found_no_room(answer.tag) {
+                    if self.refused(answer.tag, answer.result == EIO)? {
+                        is_over = true;
+                        continue;
+                    }
+                    self.complete(answer.tag)?;
                 }
-                self.complete(answer.tag)?;
                 if !is_over && !self.told.stop.load(Ordering::Acquire) {
                     self.issue(answer.tag)?;
                 }
@@ -186,6 +196,17 @@ impl Runner {
         self.requests[slot] = Some(Request { block, is_read: false, sent: Instant::now() });
         self.disk.write(0, offset(block), &self.places[slot], slot);
         Ok(())
+    }
+
+    /// Ends a failed request if a full disk explains that. Returns whether it does.
+    fn found_no_room(&mut self, slot: usize) -> bool {
+        let is_excused = |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
+        let Some(request) = self.requests.get_mut(slot).and_then(|place| place.take_if(is_excused)) else {
+            return false;
+        };
+        self.history.refused(request.block);
+        self.told.answered.fetch_add(1, Ordering::AcqRel);
+        true
     }
 
     /// Whether an answer means that the session is lost. That request may have been carried out or not.

@@ -11,10 +11,28 @@ struct Register {
     known: u64,
     /// Later writes that were never answered. Each may have been carried out or not, or may still be.
     unknown: Vec<u64>,
+    /// Writes that were answered with an error. Unlike those of an ended connection, they may still be carried out after a read.
+    refused: Vec<u64>,
+    /// Versions that are zeros, oldest first.
+    zeroed: Vec<u64>,
     /// The newest version that was sent.
     sent: u64,
     /// A write is in flight.
     writing: bool,
+}
+
+impl Register {
+    fn may_have(&self, version: u64) -> bool {
+        version == self.known || self.unknown.contains(&version) || self.refused.contains(&version)
+    }
+
+    /// Notes that the block has this version now.
+    fn settle(&mut self, version: u64) {
+        self.known = version;
+        self.unknown.clear();
+        self.refused.retain(|refused| *refused > version);
+        self.zeroed.retain(|zeroed| *zeroed >= version);
+    }
 }
 
 /// The state of all blocks.
@@ -43,13 +61,25 @@ impl History {
         register.sent
     }
 
+    /// Records the start of a discard of `block`, or of a write of zeros. It ends like a write.
+    pub fn begin_zeroing(&mut self, block: usize) {
+        let version = self.begin_write(block);
+        self.registers[block].zeroed.push(version);
+    }
+
     /// Records that the write to `block` was acknowledged.
     pub fn acknowledged(&mut self, block: usize) {
         let register = &mut self.registers[block];
         assert!(register.writing, "answered without a request");
         register.writing = false;
-        register.known = register.sent;
-        register.unknown.clear();
+        register.settle(register.sent);
+    }
+
+    /// Records that the write to `block` was answered with an error.
+    pub fn refused(&mut self, block: usize) {
+        let register = &mut self.registers[block];
+        register.writing = false;
+        register.refused.push(register.sent);
     }
 
     /// Records that the connection ended before the write to `block` was answered.
@@ -65,7 +95,12 @@ impl History {
     /// If no order of the requests explains it.
     pub fn read(&mut self, block: usize, version: u64) -> Result<(), String> {
         let register = &mut self.registers[block];
-        if version != register.known && !register.unknown.contains(&version) {
+        // Zeros do not tell their version. The oldest one that explains them rules out least.
+        let zeros = || {
+            std::iter::once(0).chain(register.zeroed.iter().copied()).find(|zeros| register.may_have(*zeros))
+        };
+        let version = if version == 0 { zeros().unwrap_or(0) } else { version };
+        if !register.may_have(version) {
             let what = match version {
                 v if v > register.sent => "a write that was never sent",
                 v if v < register.known => {
@@ -77,8 +112,7 @@ impl History {
         }
         // From now on, older versions must not return. A write with an unknown result can not arrive later either: its connection is
         // closed, and the next one is served, so the write has ended.
-        register.known = version;
-        register.unknown.clear();
+        register.settle(version);
         Ok(())
     }
 }

@@ -3,16 +3,19 @@
 //! Called by this crate's tests. Knows: the harness, NBD, virtqueues. Must never know: how Spline works.
 //!
 //! Modules: [`block`] (blocks that name themselves) → [`history`] (the versions that each may have) → [`workload`] (an NBD client with 32
-//! requests in flight), [`guest`] (the same with virtqueues), [`tenure`] (until when a gateway may answer). [`schedule`] (random faults),
-//! [`failover`] (makes one replica serve all reads), [`broken`] (builds that fail during an upgrade),
-//! [`disk`] (damages blocks).
+//! requests in flight), [`guest`] (the same with virtqueues), [`large`] (large writes and discards), [`tenure`] (until when a gateway may
+//! answer), [`room`] (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica serve all reads),
+//! [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks), [`bays`] (swaps, replaces and fills disks).
 
+pub mod bays;
 pub mod block;
 pub mod broken;
 pub mod disk;
 pub mod failover;
 pub mod guest;
 pub mod history;
+pub mod large;
+pub mod room;
 pub mod schedule;
 pub mod tenure;
 pub mod workload;

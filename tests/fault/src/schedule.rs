@@ -1,7 +1,8 @@
 //! An endless sequence of random faults, determined by a seed.
 //!
 //! Called by the test that carries out the steps. Has no side effects. At most one chunkserver is away at a time, and not for long. So
-//! there is always a majority, except for some seconds while two disks are swapped, and every request is answered in the end.
+//! there is always a majority, except for some seconds while two disks are swapped, and every request is answered in the end. One disk
+//! is full at times, while other faults go on.
 
 use crate::workload::Wait;
 use rand::rngs::StdRng;
@@ -14,6 +15,8 @@ use std::time::{Duration, Instant};
 const CHUNKSERVERS: usize = 3;
 /// A killed chunkserver is started again after at most this many steps.
 const AWAY_STEPS_MAX: usize = 4;
+/// A full disk gets room after at most this many steps, as soon as no chunkserver is away.
+const FULL_STEPS_MAX: usize = 4;
 /// Most answers to wait for between two steps.
 const ANSWERS_MAX: u64 = 120;
 /// Longest normal suspension, milliseconds. Requests are in flight all the time.
@@ -55,6 +58,10 @@ pub enum Step {
     ReplaceDisk(usize),
     /// This chunkserver and the next one swap their disks.
     SwapDisks(usize),
+    /// The disk of a chunkserver is filled until writes are refused.
+    FillDisk,
+    /// The full disk gets room again.
+    FreeDisk,
 }
 
 /// Errors in the setup of a chunkserver.
@@ -109,6 +116,8 @@ impl Step {
             Self::MistakeChunkserver(..) => "chunkserver started by mistake",
             Self::ReplaceDisk(_) => "disk replaced",
             Self::SwapDisks(_) => "disks swapped",
+            Self::FillDisk => "disk filled",
+            Self::FreeDisk => "disk freed",
             Self::StartChunkserver(_) => "chunkserver started",
         }
     }
@@ -175,21 +184,28 @@ pub struct Schedule {
     random: StdRng,
     /// The chunkserver that is down, and for how many more steps it may stay so.
     away: Option<(usize, usize)>,
+    /// For how many more steps a disk stays full.
+    full: Option<usize>,
 }
 
 impl Schedule {
     /// The schedule for `seed`, which is always the same.
     pub fn new(seed: u64) -> Self {
-        Self { random: StdRng::seed_from_u64(seed), away: None }
+        Self { random: StdRng::seed_from_u64(seed), away: None, full: None }
     }
 
     fn step(&mut self) -> Step {
+        match &mut self.full {
+            Some(0) => return self.away.map_or(Step::FreeDisk, |(number, _)| Step::StartChunkserver(number)),
+            Some(left) => *left -= 1,
+            None => {}
+        }
         match &mut self.away {
             Some((number, 0)) => return Step::StartChunkserver(*number),
             Some((_, left)) => *left -= 1,
             None => {}
         }
-        match self.random.random_range(0..15) {
+        match self.random.random_range(0..17) {
             0..=2 => Step::Upgrade,
             3..=4 => Step::KillGateway,
             5 => Step::StopGateway,
@@ -197,7 +213,8 @@ impl Schedule {
             7 => Step::KillFrozenGateway(self.freeze()),
             8 => Step::CutLinks,
             9 => Step::KillMetadataServer,
-            10 => Step::TakeElsewhere(self.taking()),
+            // A guest could not tell a lost session from a full disk.
+            10 if self.full.is_none() => Step::TakeElsewhere(self.taking()),
             _ => match self.away {
                 Some((number, _)) => Step::StartChunkserver(number),
                 None => self.harm(),
@@ -207,11 +224,13 @@ impl Schedule {
 
     fn harm(&mut self) -> Step {
         let number = self.random.random_range(0..CHUNKSERVERS);
-        match self.random.random_range(0..9) {
-            0..=3 => Step::KillChunkserver(number),
-            4 => Step::ReplaceDisk(number),
+        match self.random.random_range(0..13) {
+            // A full disk has no room for the empty directory that stands for a missing one.
+            mistake @ 0..=2 if self.full.is_none() => Step::MistakeChunkserver(number, Mistake::ALL[mistake]),
+            3..=4 => Step::ReplaceDisk(number),
             5 => Step::SwapDisks(number),
-            mistake => Step::MistakeChunkserver(number, Mistake::ALL[mistake - 6]),
+            6..=8 if self.full.is_none() => Step::FillDisk,
+            _ => Step::KillChunkserver(number),
         }
     }
 
@@ -244,6 +263,8 @@ impl Iterator for Schedule {
                 self.away = Some((number, AWAY_STEPS_MAX));
             }
             Step::StartChunkserver(_) => self.away = None,
+            Step::FillDisk => self.full = Some(self.random.random_range(0..=FULL_STEPS_MAX)),
+            Step::FreeDisk => self.full = None,
             _ => {}
         }
         Some(Planned { answers, step })
@@ -251,66 +272,4 @@ impl Iterator for Schedule {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-    use std::collections::HashSet;
-
-    const STEPS: usize = 500;
-
-    #[test]
-    fn a_wait_counts_for_the_step_in_whose_time_most_of_it_passed() {
-        let start = Instant::now();
-        let at = |second| start + Duration::from_secs(second);
-        let mut costs = Costs::default();
-        let wait = |from, to| Wait { since: at(from), time: at(to) - at(from) };
-        costs.begin(at(1), Step::Upgrade);
-        costs.add(wait(0, 3));
-        costs.begin(at(5), Step::FreezeGateway(Duration::from_secs(12)));
-        costs.begin(at(17), Step::CutLinks);
-        costs.add(wait(4, 18));
-        costs.add(wait(16, 19));
-        costs.add(wait(16, 17));
-        let longest: Vec<_> = costs.0.iter().map(|(_, _, longest)| longest.as_secs()).collect();
-        assert_eq!(longest, [3, 14, 3]);
-    }
-
-    proptest! {
-        #[test]
-        fn equal_seeds_give_equal_schedules(seed: u64) {
-            let steps = || Schedule::new(seed).take(STEPS).collect::<Vec<_>>();
-            prop_assert_eq!(steps(), steps());
-            prop_assert_ne!(steps(), Schedule::new(seed ^ 1).take(STEPS).collect::<Vec<_>>());
-        }
-
-        #[test]
-        fn at_most_one_chunkserver_is_away_and_not_for_long(seed: u64) {
-            let mut away = None;
-            for (at, Planned { step, .. }) in Schedule::new(seed).take(STEPS).enumerate() {
-                match step {
-                    Step::ReplaceDisk(_) | Step::SwapDisks(_) => prop_assert_eq!(away, None),
-                    Step::KillChunkserver(number) | Step::MistakeChunkserver(number, _) => {
-                        prop_assert!(number < CHUNKSERVERS);
-                        prop_assert_eq!(away.replace((number, at)), None);
-                    }
-                    Step::StartChunkserver(number) => {
-                        let (killed, since) = away.take().expect("one that is away");
-                        prop_assert_eq!(killed, number);
-                        prop_assert!(at - since <= AWAY_STEPS_MAX + 1);
-                    }
-                    _ => {}
-                }
-            }
-        }
-
-        #[test]
-        fn everything_happens_in_the_end(seed: u64) {
-            // The rarest step occurs about once in 70 steps. So many steps without it do not occur.
-            let mut steps = Schedule::new(seed).take(100 * STEPS);
-            let mut kinds = HashSet::new();
-            while kinds.len() < 13 {
-                kinds.insert(steps.next().expect("a step of each kind").step.kind());
-            }
-        }
-    }
-}
+mod tests;

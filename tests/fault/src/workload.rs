@@ -5,11 +5,13 @@
 
 use crate::block;
 use crate::history::History;
+use crate::room::Room;
 use crate::tenure::Tenure;
 use anyhow::{Context, bail, ensure};
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use spline_harness::nbd::errno::ENOSPC;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::wait_until;
 use std::path::{Path, PathBuf};
@@ -55,6 +57,7 @@ struct Told {
     /// The connection may end, because the test kills nebd.
     nebd_may_die: AtomicBool,
     tenure: Tenure,
+    room: Room,
 }
 
 impl Told {
@@ -137,6 +140,11 @@ impl Workload {
         self.told.tenure.end(Instant::now());
         wait_until("the session to be over", RECOVERY_LIMIT, || Ok(self.thread.is_finished().then_some(())))?;
         self.join()
+    }
+
+    /// Decides whether its writes may be refused.
+    pub fn room(&self) -> &Room {
+        &self.told.room
     }
 
     /// Waits for `count` further answers.
@@ -242,18 +250,17 @@ impl Runner {
         let mut is_over = false;
         while self.slots.iter().any(Option::is_some) {
             let Ok(Some(reply)) = receiver.reply() else { return self.connection_lost() };
-            let errno = reply.errno;
+            let (errno, slot) = (reply.errno, usize::try_from(reply.cookie)?);
+            let is_full = errno == ENOSPC && self.found_no_room(slot);
             ensure!(
-                matches!(errno, 0 | ESHUTDOWN),
-                "client got an error: errno={errno} cookie={}",
-                reply.cookie
+                is_full || matches!(errno, 0 | ESHUTDOWN),
+                "client got an error: errno={errno} cookie={slot}"
             );
-            let slot = usize::try_from(reply.cookie)?;
-            if self.refused(slot, errno == ESHUTDOWN)? {
+            if !is_full && self.refused(slot, errno == ESHUTDOWN)? {
                 is_over = true;
                 continue;
             }
-            if !self.complete(&mut receiver, slot)? {
+            if !is_full && !self.complete(&mut receiver, slot)? {
                 return self.connection_lost();
             }
             let goes_on = !is_over && !self.told.stop.load(Ordering::Acquire);
@@ -262,6 +269,17 @@ impl Runner {
             }
         }
         Ok(if is_over { End::Fenced } else { End::Done })
+    }
+
+    /// Ends a failed request if a full disk explains that. Returns whether it does.
+    fn found_no_room(&mut self, slot: usize) -> bool {
+        let is_excused = |request: &mut Request| !request.is_read && self.told.room.excuses(request.sent);
+        let Some(request) = self.slots.get_mut(slot).and_then(|place| place.take_if(is_excused)) else {
+            return false;
+        };
+        self.history.refused(request.block);
+        self.told.answered.fetch_add(1, Ordering::AcqRel);
+        true
     }
 
     /// Whether an answer means that the session is lost. That request may have been carried out or not.

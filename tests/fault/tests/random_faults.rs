@@ -1,14 +1,18 @@
-//! Upgrades, kills, suspended processes and cut connections in random order, while clients verify their data. Clients get no errors, no
-//! acknowledged write is lost, and no old data returns. Sometimes another gateway takes a volume: from the moment at which it serves,
-//! clients of the first gateway only get errors, and then connect again.
+//! Upgrades, kills, suspended processes, cut connections, full and replaced disks in random order, while clients verify their data. No
+//! acknowledged write is lost, and no old data returns. Clients get no errors, except that writes may be refused while a disk is full.
+//! Sometimes another gateway takes a volume: from the moment at which it serves, clients of the first gateway only get errors, and then
+//! connect again. Needs root to mount a file system.
 //!
 //! A seed determines the sequence. The test prints it at the start, and prints all steps if it fails. `SPLINE_SEED` sets the seed, and
 //! `SPLINE_SOAK_SECONDS` the duration.
 
 use anyhow::{Context, ensure};
-use spline_fault::failover::{replace_disk, wait_until_refilled};
+use spline_fault::bays::{Bays, SMALL_BYTES};
+use spline_fault::disk::check_all_sound;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
+use spline_fault::large::{self, LargeLoad};
+use spline_fault::room::Room;
 use spline_fault::schedule::{Costs, LEASE, Mistake, Planned, Schedule, Side, Step, Taking};
 use spline_fault::workload::{BLOCKS, DEPTH, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::vhost::{Shown, VhostExport};
@@ -21,6 +25,14 @@ use std::time::{Duration, Instant};
 const DISKS: [&str; 2] = ["first", "second"];
 /// The volume of a guest.
 const GUEST: &str = "guest";
+/// The volume with large writes. Behind their blocks lies the ballast that fills a disk.
+const LARGE: &str = "large";
+/// A large request counts for so many small ones.
+const LARGE_WEIGHT: u64 = 16;
+/// Log between two checkpoints: so little that replicas which were away often need a snapshot.
+const CHECKPOINT_LOG: &str = "4M";
+/// After so many bytes of large writes, the logs of their three copysets have lost their beginnings.
+const PURGED_AFTER: u64 = 32 << 20;
 /// Directory for the exports of the other gateway.
 const ELSEWHERE: &str = "elsewhere";
 /// Duration in `make test`.
@@ -37,14 +49,19 @@ struct Stage {
     loads: Vec<Workload>,
     /// `None` while the other gateway has the volume.
     guest_load: Option<GuestLoad>,
+    large_load: LargeLoad,
     exports: Vec<Export>,
+    large: Export,
     guest: VhostExport,
     /// The metadata server of another cluster, and its address.
     stranger: (Process, String),
     /// The other gateway, and its link socket.
     other: (Process, PathBuf),
-    // Last, because the other processes print logs from its directory when they are dropped.
+    // After the other processes, because they print logs from its directory when they are dropped.
     rig: Rig,
+    bays: Bays,
+    /// Whether a disk is full.
+    is_full: bool,
     /// The chunkserver that is down, and its error.
     away: Option<(usize, Option<Mistake>)>,
     costs: Costs,
@@ -57,7 +74,14 @@ struct Stage {
 
 impl Stage {
     fn new(seed: u64) -> anyhow::Result<Self> {
-        let rig = Rig::cluster_as(&Shape { lease: LEASE, wired: true, ..Shape::default() })?;
+        let bays = Bays::new()?;
+        let rig = Rig::cluster_as(&Shape {
+            lease: LEASE,
+            wired: true,
+            checkpoint_log: CHECKPOINT_LOG,
+            first_data_dir: Some(bays.first_data_dir()),
+            ..Shape::default()
+        })?;
         let Rig::Cluster(cluster) = &rig else { unreachable!("a cluster") };
         let other = cluster.second_gateway()?;
         let stranger = cluster.stranger()?;
@@ -65,6 +89,11 @@ impl Stage {
         let exports =
             DISKS.iter().map(|name| rig.serve(name, EXPORT_BYTES)).collect::<Result<Vec<_>, _>>()?;
         let guest = rig.export_to_guest(&rig.create(GUEST, EXPORT_BYTES)?, Shown::default())?;
+        let large = rig.serve(LARGE, large::USED_BYTES + SMALL_BYTES)?;
+        let large_load = LargeLoad::start(&large, seed)?;
+        while large_load.written() < PURGED_AFTER {
+            large_load.wait_for_progress(1)?;
+        }
         let start = |(export, number): (&Export, u64)| {
             Workload::start(&export.socket, &export.volume, History::new(BLOCKS), seed.wrapping_add(number))
         };
@@ -74,11 +103,15 @@ impl Stage {
         let stage = Self {
             loads,
             guest_load,
+            large_load,
             exports,
+            large,
             guest,
             stranger,
             other,
             rig,
+            bays,
+            is_full: false,
             away,
             costs,
             cut: 0,
@@ -90,16 +123,19 @@ impl Stage {
     }
 
     fn cluster(&mut self) -> &mut Cluster {
-        match &mut self.rig {
-            Rig::Cluster(cluster) => cluster,
-            Rig::File { .. } => unreachable!("a cluster"),
-        }
+        cluster_of(&mut self.rig)
+    }
+
+    fn rooms(&self) -> impl Iterator<Item = &Room> {
+        let small = self.loads.iter().map(Workload::room).chain(self.guest_load.iter().map(GuestLoad::room));
+        small.chain([self.large_load.room()])
     }
 
     fn wait_for_progress(&self, answers: u64) -> anyhow::Result<()> {
         for (load, name) in self.loads.iter().zip(DISKS) {
             load.wait_for_progress(answers).with_context(|| format!("volume={name}"))?;
         }
+        self.large_load.wait_for_progress(answers.div_ceil(LARGE_WEIGHT))?;
         let guest_load = self.guest_load.as_ref().context("its volume is elsewhere")?;
         guest_load.wait_for_progress(answers).with_context(|| format!("volume={GUEST}"))
     }
@@ -119,6 +155,9 @@ impl Stage {
         }
         if let Some((number, _)) = self.away {
             self.happen(Step::StartChunkserver(number)).context("in the end")?;
+        }
+        if self.is_full {
+            self.happen(Step::FreeDisk).context("in the end")?;
         }
         self.wait_for_progress(PROGRESS).context("in the end")?;
         self.add_waits();
@@ -172,58 +211,45 @@ impl Stage {
                 }
                 self.cluster().chunkservers[number].start()?;
             }
-            Step::ReplaceDisk(number) => {
-                let cluster = self.cluster();
-                cluster.wait_until_led()?;
-                let before = cluster.status()?.server(number).context("server")?.id;
-                cluster.chunkservers[number].kill9()?;
-                let dir = cluster.data_dir(number);
-                std::fs::remove_dir_all(&dir)?;
-                std::fs::create_dir(&dir)?;
-                replace_disk(cluster, number, before)?;
-                wait_until_refilled(cluster, number, before)?;
+            Step::ReplaceDisk(number) => self.rebuild(number)?,
+            Step::SwapDisks(number) => self.bays.swap(cluster_of(&mut self.rig), number)?,
+            Step::FillDisk => {
+                self.cluster().wait_until_led()?;
+                self.rooms().for_each(Room::runs_short);
+                self.is_full = true;
+                self.bays.fill(&self.large, large::USED_BYTES)?;
             }
-            Step::SwapDisks(number) => {
-                let cluster = self.cluster();
-                cluster.wait_until_led()?;
-                let other = (number + 1) % cluster.chunkservers.len();
-                let (first, second) = (cluster.data_dir(number), cluster.data_dir(other));
-                let between = cluster.dir().join("swapped");
-                for number in [number, other] {
-                    cluster.chunkservers[number].kill9()?;
-                }
-                for (from, to) in [(&first, &between), (&second, &first), (&between, &second)] {
-                    std::fs::rename(from, to)?;
-                }
-                for number in [number, other] {
-                    cluster.chunkservers[number].start()?;
-                }
-                cluster.wait_until_led()?;
+            Step::FreeDisk => {
+                self.bays.free(cluster_of(&mut self.rig), &self.large, large::USED_BYTES)?;
+                self.is_full = false;
+                self.rooms().for_each(|room| room.comes_back(Instant::now()));
             }
         }
         Ok(())
     }
 
+    /// Replaces a disk, and checks that the new one was not filled from the logs alone.
+    fn rebuild(&mut self, number: usize) -> anyhow::Result<()> {
+        let cluster = cluster_of(&mut self.rig);
+        self.bays.replace(cluster, number)?;
+        let pieces = cluster.metric(number, "spline_raft_snapshot_items_received")?;
+        ensure!(pieces > 0.0, "the new disk got no data by a snapshot");
+        Ok(())
+    }
+
     /// Starts a chunkserver with an error in its setup, or corrects that.
     fn mistake(&mut self, number: usize, mistake: Mistake, is_made: bool) -> anyhow::Result<()> {
-        let cluster = self.cluster();
-        let (dir, away) = (cluster.data_dir(number), cluster.dir().join("unmounted"));
-        let file = cluster.dir().join(format!("chunkserver{}.toml", number + 1));
-        let part = match mistake {
-            Mistake::Unmounted => dir,
-            Mistake::LogUnmounted => dir.join("raft"),
+        let cluster = cluster_of(&mut self.rig);
+        match mistake {
+            Mistake::Unmounted => self.bays.mount(cluster, number, None, !is_made),
+            Mistake::LogUnmounted => self.bays.mount(cluster, number, Some("raft"), !is_made),
             Mistake::OtherCluster => {
+                let file = cluster.dir().join(format!("chunkserver{}.toml", number + 1));
                 let (own, other) = (cluster.mds_address().to_string(), self.stranger.1.clone());
                 let (from, to) = if is_made { (own, other) } else { (other, own) };
-                return Ok(std::fs::write(&file, std::fs::read_to_string(&file)?.replace(&from, &to))?);
+                Ok(std::fs::write(&file, std::fs::read_to_string(&file)?.replace(&from, &to))?)
             }
-        };
-        if is_made {
-            std::fs::rename(&part, &away)?;
-            return Ok(std::fs::create_dir(&part)?);
         }
-        std::fs::remove_dir_all(&part)?;
-        Ok(std::fs::rename(&away, &part)?)
     }
 
     fn take_elsewhere(&mut self, taking: Taking) -> anyhow::Result<()> {
@@ -255,7 +281,7 @@ impl Stage {
         taking: Taking,
         end: impl FnOnce() -> anyhow::Result<History>,
     ) -> anyhow::Result<History> {
-        let Rig::Cluster(cluster) = &mut self.rig else { unreachable!("a cluster") };
+        let cluster = cluster_of(&mut self.rig);
         let (dir, (other, socket)) = (cluster.dir().join(ELSEWHERE), &mut self.other);
         let mut export = if taking.force {
             Export::start_by_force(&dir, socket, volume)?
@@ -317,10 +343,11 @@ impl Stage {
         }
         let guest_load = self.guest_load.take().context("its volume is elsewhere")?;
         let mut of_guest = guest_load.finish().context(GUEST)?;
+        let mut lanes = self.large_load.finish().context(LARGE)?;
         for nebd in self.exports.iter_mut().map(|export| &mut export.nebd).chain([&mut self.guest.nebd]) {
             nebd.kill9()?;
         }
-        let Rig::Cluster(cluster) = &mut self.rig else { unreachable!("a cluster") };
+        let cluster = cluster_of(&mut self.rig);
         cluster.restart_all()?;
         for (export, history) in self.exports.iter_mut().zip(&mut histories) {
             export.nebd.start()?;
@@ -329,8 +356,15 @@ impl Stage {
         }
         let export = self.rig.export(GUEST, false)?;
         verify(&export.socket, GUEST, &mut of_guest).context("after a cold start")?;
+        lanes.iter_mut().try_for_each(|lane| lane.verify(&self.large)).context("after a cold start")?;
+        check_all_sound(cluster_of(&mut self.rig))?;
         Ok(self.costs.stalls())
     }
+}
+
+fn cluster_of(rig: &mut Rig) -> &mut Cluster {
+    let Rig::Cluster(cluster) = rig else { unreachable!("a cluster") };
+    cluster
 }
 
 /// Not with a macro, because the test harness would hide the output of a successful test.
@@ -346,6 +380,7 @@ fn random_faults_lose_nothing() {
     let mut done = Vec::new();
     let followed = stage.follow(Schedule::new(seed), time, &mut done);
     let (steps, cut, refused) = (done.len(), stage.cut, stage.refused);
+    let (large_mib, no_room) = (stage.large_load.written() >> 20, stage.large_load.refused());
     if let Err(error) = followed {
         panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
     }
@@ -353,7 +388,8 @@ fn random_faults_lose_nothing() {
         panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
     });
     say(&format!(
-        "schedule: seed={seed} steps={steps} links_cut={cut} upgrades_refused={refused} violations=0\n{stalls}"
+        "schedule: seed={seed} steps={steps} links_cut={cut} upgrades_refused={refused} large_mib={large_mib} \
+         large_refused={no_room} violations=0\n{stalls}"
     ));
 }
 

@@ -2,6 +2,7 @@
 
 use crate::tool;
 use anyhow::{Context, ensure};
+use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,10 @@ impl SmallDisk {
     /// If a write fails for another reason than missing space.
     pub fn fill(&self) -> anyhow::Result<()> {
         let mut filler = File::options().create(true).append(true).open(self.filler())?;
+        // Much faster than writing. If it fails for another reason than missing space, so do the writes.
+        while fallocate(&filler, FallocateFlags::empty(), filler.metadata()?.len(), PIECE_BYTES as u64)
+            .is_ok()
+        {}
         // Large pieces first, then small ones for the rest.
         for piece in [PIECE_BYTES, 4096] {
             let zeros = vec![0; piece];
@@ -65,12 +70,15 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Deletes the file of [`SmallDisk::fill`].
+    /// Deletes the file of [`SmallDisk::fill`], if there is one.
     ///
     /// # Errors
     /// Those of the system.
     pub fn free(&self) -> anyhow::Result<()> {
-        Ok(std::fs::remove_file(self.filler())?)
+        if self.filler().exists() {
+            std::fs::remove_file(self.filler())?;
+        }
+        Ok(())
     }
 
     fn filler(&self) -> PathBuf {

@@ -65,3 +65,30 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn zeros_are_right_only_after_a_discard() {
+    let mut history = History::new(1);
+    let first = history.begin_write(0);
+    history.acknowledged(0);
+    history.begin_zeroing(0);
+    history.acknowledged(0);
+    assert!(history.read(0, first).is_err(), "discarded data has returned");
+    assert_eq!((history.read(0, 0), history.read(0, 0)), (Ok(()), Ok(())));
+    history.begin_write(0);
+    history.acknowledged(0);
+    assert!(history.read(0, 0).is_err(), "the discard came again");
+}
+
+#[test]
+fn a_refused_write_may_appear_but_not_over_a_newer_one() {
+    let mut history = History::new(1);
+    let refused = history.begin_write(0);
+    history.refused(0);
+    let mut seen = history.clone();
+    assert_eq!((seen.read(0, 0), seen.read(0, refused)), (Ok(()), Ok(())));
+    assert!(seen.read(0, 0).is_err());
+    history.begin_write(0);
+    history.acknowledged(0);
+    assert!(history.read(0, refused).is_err());
+}

@@ -1,0 +1,63 @@
+//! Checks that writes are refused for want of space only around a full disk.
+//!
+//! Has no side effects. The workload reports refusals, and the test reports when a disk is full.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// Whether the cluster of a workload has room.
+#[derive(Debug, Default)]
+pub struct Room(Mutex<State>);
+
+#[derive(Clone, Copy, Debug, Default)]
+enum State {
+    /// No disk was ever full.
+    #[default]
+    Plenty,
+    /// A disk is full, or some server may still think so.
+    Short,
+    /// All servers have known since this time that there is room again.
+    Back(Instant),
+}
+
+impl Room {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a disk is about to be filled.
+    pub fn runs_short(&self) {
+        *self.state() = State::Short;
+    }
+
+    /// Records that all servers know since `at` that there is room again.
+    pub fn comes_back(&self, at: Instant) {
+        *self.state() = State::Back(at);
+    }
+
+    /// Whether a write that was sent at this time may be refused.
+    pub fn excuses(&self, sent: Instant) -> bool {
+        match *self.state() {
+            State::Plenty => false,
+            State::Short => true,
+            State::Back(since) => sent <= since,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn only_writes_that_met_a_full_disk_may_be_refused() {
+        let (room, sent) = (Room::default(), Instant::now());
+        assert!(!room.excuses(sent));
+        room.runs_short();
+        assert!(room.excuses(sent));
+        room.comes_back(sent + Duration::from_secs(1));
+        assert!(room.excuses(sent), "was under way");
+        assert!(!room.excuses(sent + Duration::from_secs(2)));
+    }
+}
