@@ -2,6 +2,7 @@
 //! driver of a guest.
 //!
 //! Knows: fio, /proc, the command lines of the other servers, medians and ratios. Must never know: how a server works inside.
+//! Only [`large_disk`] knows the files of a chunkserver, to give it more data than could be written.
 //!
 //! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server, [`idle`] many idle guests. [`upgrade`]
 //! measures how long guests wait when the gateway is replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
@@ -17,6 +18,7 @@ pub mod fio;
 pub mod floor;
 pub mod guest;
 pub mod idle;
+pub mod large_disk;
 pub mod load;
 pub mod peers;
 pub mod replicated;

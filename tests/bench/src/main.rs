@@ -6,7 +6,7 @@ use spline_bench::fio::{self, Figures, WORKLOADS, Workload};
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
-use spline_bench::{ceph, cpu, floor, guest, idle, load, replicated, upgrade};
+use spline_bench::{ceph, cpu, failover, floor, guest, idle, large_disk, load, replicated, upgrade};
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
 use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon, VhostExport};
@@ -27,13 +27,14 @@ struct Args {
     #[arg(long, default_value_t = 1 << 30)]
     span: u64,
     /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph (images of Ceph RBD), replicated (our
-    /// cluster beside Ceph), upgrade (pauses of guests when the gateway is replaced) or idle
+    /// cluster beside Ceph), failover (pauses when a leader is killed),
+    /// upgrade (pauses of guests when the gateway is replaced), idle or large-disk (a chunkserver with 1 TiB)
     #[arg(long)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
     #[arg(long, default_value = "")]
     workload: String,
-    /// Number of upgrades, and of crashes
+    /// Number of upgrades, of crashes, and of killed leaders
     #[arg(long, default_value_t = 30)]
     upgrades: u32,
     /// Number of volumes in the measurement of upgrades
@@ -142,13 +143,16 @@ fn main() -> anyhow::Result<()> {
         text += &replicated::section(&args.workload, &run)?;
     }
     if wanted("failover") {
-        text += &spline_bench::failover::table(args.upgrades)?;
+        text += &failover::table(args.upgrades)?;
     }
     if wanted("upgrade") {
         text += &upgrade::table(args.volumes, args.upgrades, &args.workload)?;
     }
     if wanted("idle") {
         text += &idle::table(args.exports, &args.workload)?;
+    }
+    if wanted("large-disk") {
+        text += &large_disk::table(args.rounds)?;
     }
     print!("{text}");
     std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))

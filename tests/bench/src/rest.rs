@@ -87,7 +87,7 @@ impl Memory {
 }
 
 /// Parses a line such as "Pss_Anon:   123 kB".
-fn of_line(text: &str, name: &str) -> Option<u64> {
+pub(crate) fn of_line(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().trim_end_matches(" kB").parse().ok()
 }

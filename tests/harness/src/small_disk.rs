@@ -2,7 +2,7 @@
 
 use crate::tool;
 use anyhow::{Context, ensure};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// A mounted file system. Dropping it unmounts it. All processes that use it must have ended by then.
 #[derive(Debug)]
 pub struct SmallDisk {
+    image: PathBuf,
     mounted: PathBuf,
     /// Contains the image and the mount point.
     _dir: TempDir,
@@ -39,7 +40,7 @@ impl SmallDisk {
             .context("this test needs mkfs.ext4 (Debian: e2fsprogs)")?;
         tool::run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mounted))
             .context("this test needs loop devices: modprobe loop, or a container that may use /dev/loop*")?;
-        Ok(Self { mounted, _dir: dir })
+        Ok(Self { image, mounted, _dir: dir })
     }
 
     /// Where it is mounted.
@@ -79,6 +80,18 @@ impl SmallDisk {
             std::fs::remove_file(self.filler())?;
         }
         Ok(())
+    }
+
+    /// Makes the next reads come from the machine's disk. No process may use the file system meanwhile.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn empty_caches(&self) -> anyhow::Result<()> {
+        tool::run(Command::new("umount").arg(&self.mounted))?;
+        let image = File::open(&self.image)?;
+        image.sync_all()?;
+        fadvise(&image, 0, None, Advice::DontNeed)?;
+        tool::run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mounted)).map(drop)
     }
 
     fn filler(&self) -> PathBuf {

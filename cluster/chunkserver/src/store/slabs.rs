@@ -53,6 +53,9 @@ const DISK_SHARE: u64 = 32;
 /// The least number of files of single chunks that may be open.
 const FILES_MIN: usize = 8;
 
+/// For measurements only: with a file of this name among the slabs, sparse ones stay sparse. Writes to them may find no room.
+pub const SPARSE_MARK: &str = "sparse-for-tests";
+
 /// How urgently a slot is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taking {
@@ -187,6 +190,7 @@ impl Slabs {
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(dir)?;
         let (mut found, mut incomplete) = (Vec::new(), Vec::new());
+        let stay_sparse = dir.join(SPARSE_MARK).exists();
         for entry in fs::read_dir(dir)? {
             let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
             let name = name.to_string_lossy();
@@ -202,7 +206,7 @@ impl Slabs {
                         }
                         slab => slab?,
                     };
-                    if !lending::complete(&slab)? {
+                    if !stay_sparse && !lending::complete(&slab)? {
                         incomplete.push(first);
                     }
                     found.push(Arc::new(slab));

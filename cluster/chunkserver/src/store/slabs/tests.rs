@@ -180,3 +180,20 @@ fn no_more_is_promised_than_fits_if_peers_promise_as_much() {
     assert!(matches!(slabs.reserve(1025), Err(StoreError::Short(_))), "there is no such room");
     assert_eq!(slabs.lock().promised, 0);
 }
+
+#[test]
+fn a_sparse_slab_gets_its_space_unless_the_directory_is_marked() {
+    use std::os::unix::fs::MetadataExt;
+    let dir = tempfile::tempdir().expect("tempdir");
+    let file = fs::File::create(dir.path().join(Kind::Made.name(0))).expect("creates");
+    file.set_len(Slab::bytes(STEP)).expect("grows");
+    Slab::format(&file, 0, STEP, spline_types::Level::FIRST).expect("formats");
+    let held_after_start = || {
+        opened(dir.path(), 1, 0).stop();
+        file.metadata().expect("is there").blocks() * 512
+    };
+    fs::write(dir.path().join(SPARSE_MARK), "").expect("marks");
+    assert!(held_after_start() < MIB);
+    fs::remove_file(dir.path().join(SPARSE_MARK)).expect("removes");
+    assert!(held_after_start() >= CHUNK);
+}
