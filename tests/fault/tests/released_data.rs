@@ -7,6 +7,9 @@
 //! directories were packed without any change (`cp --sparse=always`, `tar -S`). Instead of a digest, the list has the number of writes to
 //! that volume, and those that were not answered: see [`check_writes`].
 //!
+//! From 849f11a on, volumes have large writes, small writes into them, and discards. In the killed directories, the last of these to the
+//! volume `large` are in no checkpoint: only the logs name their slots.
+//!
 //! The chunkservers of an archive used loopback addresses that nothing else uses, because later builds connect to them at first.
 
 use anyhow::{Context, ensure};
@@ -20,8 +23,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The first release with each set of formats, oldest first.
-const RELEASES: [&str; 1] = ["8c08398"];
+/// A release with each set of formats, oldest first.
+const RELEASES: [&str; 2] = ["8c08398", "849f11a"];
 
 /// Before the interrupted writes, every third of this many blocks was written once with other content.
 const WRITTEN_BEFORE: u64 = 1500;
@@ -83,7 +86,7 @@ fn block_bytes(cluster: &Cluster, volume: &str) -> anyhow::Result<u64> {
 fn opens_whole(release: &str) -> anyhow::Result<()> {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
     let data = Some(files.join(format!("{release}.tar.gz")));
-    let cluster = Cluster::start_as(&Shape { data, ..Shape::default() })?;
+    let cluster = Cluster::start_as(&Shape { data, lease: "2s", ..Shape::default() })?;
     let expected = std::fs::read_to_string(files.join(format!("{release}.expected")))?;
     let listed = cluster.spline(&["volume", "ls"])?;
     let names = listed.as_array().context("a list")?.iter().map(|volume| volume["name"].as_str());
@@ -92,6 +95,10 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
         let [name, bytes, block, ref content @ ..] = line.split(' ').collect::<Vec<_>>()[..] else {
             anyhow::bail!("not name, bytes, bytes of a block, content: {line:?}");
         };
+        // The killed gateway ran on another host.
+        if !cluster.spline(&["volume", "info", name])?["session"].is_null() {
+            cluster.wait_until_lease_is_over(name)?;
+        }
         let found = block_bytes(&cluster, name)?;
         ensure!(found == block.parse::<u64>()?, "volume={name} block={found} expected={block}");
         let export = cluster.export(name, false)?;
