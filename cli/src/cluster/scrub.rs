@@ -113,7 +113,7 @@ fn left(scrub: &Scrub) -> Vec<String> {
         }
         if server.differing_chunks > 0 {
             left.push(format!(
-                "other replicas of chunks that chunkserver {id} leads have other data, see its log: replicas={}",
+                "other replicas of chunks on chunkserver {id} have other data, see its log: replicas={}",
                 server.differing_chunks
             ));
         }

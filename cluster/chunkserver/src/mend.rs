@@ -15,7 +15,7 @@
 
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
-use crate::store::{Chunk, Patience, StoreError};
+use crate::store::{Patience, StoreError, Visit};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::{Group, GroupStatus, NodeId};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
@@ -52,7 +52,7 @@ pub struct Progress {
 pub struct Peek {
     /// What was applied before the digest was taken, and begun after.
     pub progress: Progress,
-    /// As [`Chunk::content_digest`], and 0 if there is no chunk.
+    /// As [`crate::store::Chunk::content_digest`], and 0 if there is no chunk.
     pub digest: u64,
 }
 
@@ -63,7 +63,7 @@ impl Peek {
     /// Looks at a chunk of this replica. `None` if its content is not known. Blocks.
     pub fn here(shared: &Shared, group: &Group, id: ChunkId) -> Option<Self> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let digest = shared.store.get(id).map_or(Some(0), |chunk| chunk.content_digest().ok().flatten())?;
+        let digest = shared.store.visit(id).map_or(Some(0), |chunk| chunk.content_digest().ok().flatten())?;
         let begun = Progress::of(shared, &group.status()).begun;
         Some(Self { progress: Progress { applied, begun }, digest })
     }
@@ -134,7 +134,7 @@ pub async fn mend(
     block: u32,
 ) -> bool {
     let _turn = shared.mending.lock().await;
-    let Some(chunk) = shared.store.get(id) else { return false };
+    let Some(chunk) = shared.store.visit(id).map(Arc::new) else { return false };
     // The voters include this replica, which has nothing to offer.
     for peer in group.status().voters {
         let Some(caller) = server.caller(peer) else { continue };
@@ -214,7 +214,7 @@ struct Peer<'a> {
     caller: Caller,
     shared: &'a Arc<Shared>,
     group: &'a Group,
-    chunk: &'a Arc<Chunk>,
+    chunk: &'a Arc<Visit>,
 }
 
 impl Peer<'_> {

@@ -3,16 +3,21 @@
 //! One task of the server. It checks all replicas again and again, slowly. If an operator asks for a check, that one comes first. Must not
 //! know: the metadata server, how a request of an operator arrives.
 //!
-//! Every replica checks its own blocks. The leader also compares each chunk with the other replicas. Two replicas can be compared only at
-//! one log position. So a difference counts only if the chunk did not change here between a position that the peer had reached before it
-//! looked, and one that the peer had not passed after that (`replicas_identical`).
+//! Every replica checks its own blocks. The leader also compares each chunk with the other replicas. What remains wrong is reported
+//! until a later check finds it sound.
+
+mod comparing;
+mod findings;
+
+pub use findings::Unsound;
 
 use crate::copyset::Copyset;
 use crate::copysets::Copysets;
-use crate::mend::Peek;
 use crate::metrics::Metrics;
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
-use crate::store::{Chunk, StoreError};
+use crate::store::{StoreError, Visit};
+use comparing::differs;
+use findings::Findings;
 use spline_raft::{NodeId, Role};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{ChunkId, CopysetId, VolumeId};
@@ -33,8 +38,6 @@ const COMPARE_LIMIT: Duration = Duration::from_secs(5);
 const REPLAY_LIMIT: Duration = Duration::from_secs(60);
 /// How long a replica that does not answer is left alone, so that it does not hold up the check.
 const SILENT: Duration = Duration::from_secs(10);
-/// How often to check during the comparison whether the replicas can be compared.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// A comparison counts as much as reading so many bytes, because it needs a connection.
 const COMPARE_COST: u64 = 128 << 10;
 
@@ -70,6 +73,8 @@ pub struct Progress {
     pub uncompared: u64,
     /// Whether the check has ended.
     pub is_done: bool,
+    /// What remains wrong after this and all other checks, also those in the background.
+    pub unsound: Unsound,
 }
 
 /// The scrubbing of one server.
@@ -80,6 +85,7 @@ pub struct Scrub {
     background: u64,
     wanted: watch::Sender<Wanted>,
     progress: Mutex<Progress>,
+    findings: Mutex<Findings>,
 }
 
 /// One check under way.
@@ -109,7 +115,7 @@ impl Scrub {
     /// Makes the scrubbing of these replicas.
     pub fn new(copysets: Arc<Copysets>, metrics: Arc<Metrics>, background: u64) -> Arc<Self> {
         let (wanted, progress) = (watch::Sender::default(), Mutex::default());
-        Arc::new(Self { copysets, metrics, background, wanted, progress })
+        Arc::new(Self { copysets, metrics, background, wanted, progress, findings: Mutex::default() })
     }
 
     /// Asks for a check. It replaces an older one. Asking again for the same one does nothing.
@@ -125,7 +131,9 @@ impl Scrub {
 
     /// Returns how far the last check has come that was asked for.
     pub fn progress(&self) -> Progress {
-        *self.lock()
+        // In this order, a check that has ended comes with all its findings.
+        let progress = *self.lock();
+        Progress { unsound: self.findings().sum(), ..progress }
     }
 
     /// Checks until `stop`.
@@ -183,6 +191,7 @@ impl Scrub {
             silent: HashMap::new(),
             patient_until: Instant::now() + REPLAY_LIMIT,
         };
+        let mut is_full = wanted.volume.is_none();
         for at in 0..all.len() {
             let (id, copyset) = &all[(first + at) % all.len()];
             // Until the log is applied again, data may be newer than its checksums.
@@ -190,6 +199,7 @@ impl Scrub {
                 tokio::time::sleep(RETRY).await;
             }
             if !copyset.is_replayed() {
+                is_full = false;
                 if is_asked {
                     self.lock().unread += bytes(copyset);
                 }
@@ -197,8 +207,10 @@ impl Scrub {
             }
             for chunk in copyset.shared().store.present().into_iter().filter(|chunk| is_wanted(chunk.volume))
             {
-                let Some(chunk) = copyset.shared().store.get(chunk) else { continue };
+                let Some(chunk) = copyset.shared().store.visit(chunk).map(Arc::new) else { continue };
                 let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
+                self.findings().note(*id, chunk.id(), &found);
+                is_full &= found.unread == 0;
                 self.metrics.scrubbed.inc_by(found.checked);
                 self.metrics.differing.inc_by(found.differing);
                 if is_asked {
@@ -212,6 +224,9 @@ impl Scrub {
                 }
             }
         }
+        let exists =
+            |id, chunk| self.copysets.get(id).is_some_and(|copyset| copyset.shared().store.has(chunk));
+        self.findings().end_check(is_full && pass.silent.is_empty(), exists);
         if is_asked {
             let mut progress = self.lock();
             progress.is_done = true;
@@ -224,7 +239,7 @@ impl Scrub {
         &self,
         id: CopysetId,
         copyset: &Copyset,
-        chunk: &Arc<Chunk>,
+        chunk: &Arc<Visit>,
         pass: &mut Pass,
     ) -> Progress {
         let mut found = Progress::default();
@@ -263,11 +278,11 @@ impl Scrub {
     }
 
     /// Compares a chunk with the other replicas. Returns how many have other data, and how many could not be compared. Only the leader
-    /// compares.
+    /// compares, and a former leader that has found a difference: nobody else can end its finding.
     async fn compare(&self, id: CopysetId, copyset: &Copyset, chunk: ChunkId, pass: &mut Pass) -> (u64, u64) {
         let status = copyset.group().status();
         let (mut differing, mut uncompared) = (0, 0);
-        if status.role != Role::Leader {
+        if status.role != Role::Leader && !self.findings().differs(id, chunk) {
             return (0, 0);
         }
         for peer in status.voters.into_iter().filter(|peer| *peer != copyset.group().node()) {
@@ -297,51 +312,18 @@ impl Scrub {
         (differing, uncompared)
     }
 
+    fn findings(&self) -> MutexGuard<'_, Findings> {
+        self.findings.lock().expect("no panic under the lock")
+    }
+
     fn lock(&self) -> MutexGuard<'_, Progress> {
         self.progress.lock().expect("no panic under the lock")
     }
 }
 
 /// Whether a block is sound now: it may have been mended with its neighbours, or a guest has discarded it.
-async fn is_sound(chunk: &Arc<Chunk>, block: u32) -> bool {
+async fn is_sound(chunk: &Arc<Visit>, block: u32) -> bool {
     let chunk = Arc::clone(chunk);
     let verified = tokio::task::spawn_blocking(move || chunk.verify(block..block + 1)).await;
     verified.is_ok_and(|verified| verified.is_ok_and(|bad| bad.is_empty()))
-}
-
-/// Whether a peer has other data at the same log position. Waits until both can tell.
-async fn differs(copyset: &Copyset, chunk: ChunkId, peer: NodeId) -> bool {
-    loop {
-        let before = until_known(|| copyset.look(chunk)).await;
-        let theirs = loop {
-            let theirs = until_known(|| copyset.peek(peer, chunk)).await;
-            if theirs.digest == before.digest {
-                return false;
-            }
-            if theirs.progress.applied >= before.progress.begun {
-                break theirs;
-            }
-            tokio::time::sleep(LOOK_AGAIN).await;
-        };
-        let after = loop {
-            let after = until_known(|| copyset.look(chunk)).await;
-            if after.progress.applied >= theirs.progress.begun {
-                break after;
-            }
-            tokio::time::sleep(LOOK_AGAIN).await;
-        };
-        // Else it was written meanwhile.
-        if after.digest == before.digest {
-            return true;
-        }
-    }
-}
-
-async fn until_known<F: Future<Output = Option<Peek>>>(look: impl Fn() -> F) -> Peek {
-    loop {
-        match look().await {
-            Some(peek) => return peek,
-            None => tokio::time::sleep(LOOK_AGAIN).await,
-        }
-    }
 }

@@ -118,6 +118,32 @@ impl Drop for Checkpointing {
     }
 }
 
+/// A chunk that is looked at without counting as used. Unless somebody else uses it, its checksums leave memory when this is dropped.
+pub struct Visit(Arc<Chunk>);
+
+impl std::ops::Deref for Visit {
+    type Target = Chunk;
+
+    fn deref(&self) -> &Chunk {
+        &self.0
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        if !self.is_cached.load(Ordering::Acquire) {
+            shed(self);
+        }
+    }
+}
+
+fn shed(chunk: &Chunk) {
+    if let Err(error) = chunk.shed() {
+        // The checksums stay in memory. A checkpoint will write them, or fail.
+        tracing::warn!(chunk = %chunk.id(), %error, "could not write checksums");
+    }
+}
+
 impl Disk {
     /// Makes a disk that keeps the checksums of `limit` chunks in memory.
     pub fn new(slabs: Arc<Slabs>, limit: usize, damaged: Counter, level: ClusterLevel) -> Arc<Self> {
@@ -171,10 +197,7 @@ impl Disk {
         drop(cached);
         for chunk in oldest {
             chunk.is_cached.store(false, Ordering::Release);
-            if let Err(error) = chunk.shed() {
-                // The checksums stay in memory. A checkpoint will write them, or fail.
-                tracing::warn!(chunk = %chunk.id(), %error, "could not write checksums");
-            }
+            shed(&chunk);
         }
     }
 

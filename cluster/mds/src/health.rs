@@ -10,7 +10,7 @@ use crate::placement::Site;
 use crate::scheduler::view::server_state;
 use crate::state::MetaState;
 use crate::state::record::Copyset;
-use crate::topology::{ServerState, Topology};
+use crate::topology::{ServerState, Topology, Unsound};
 use spline_types::{ChunkserverId, CopysetId, Level};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -145,7 +145,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 16] = [
+    pub const KINDS: [&'static str; 18] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -155,6 +155,8 @@ impl Warning {
         "down",
         "address",
         "out_of_reach",
+        "damaged",
+        "differing",
         "one_zone",
         "old_copy",
         "other_cluster",
@@ -218,6 +220,7 @@ pub fn condition(state: &MetaState, topology: &Topology, config: &Config, now: I
         condition.warn(Writes::GoOn, "degraded", text);
     }
     warn_of_servers(&mut condition, state, topology, now);
+    warn_of_data(&mut condition, state, topology);
     let shared = state.copysets().filter(|(_, copyset)| shares_a_zone(state, copyset)).count();
     if shared > 0 {
         let text = format!(
@@ -233,6 +236,33 @@ pub fn condition(state: &MetaState, topology: &Topology, config: &Config, now: I
         condition.warn(Writes::GoOn, "level", text.to_owned());
     }
     condition
+}
+
+/// Warns about what checks of the disks have found and could not put right. A chunkserver without replicas has nothing left of that.
+fn warn_of_data(condition: &mut Condition, state: &MetaState, topology: &Topology) {
+    let is_member = |id: &ChunkserverId| state.copysets().any(|(_, copyset)| copyset.servers().contains(id));
+    let finders = |count: fn(Unsound) -> u64| -> BTreeSet<_> {
+        let servers = state.chunkservers().filter(|server| !server.gone).map(|server| server.id);
+        servers.filter(|id| count(topology.unsound(*id)) > 0).filter(is_member).collect()
+    };
+    let damaged = finders(|found| found.blocks);
+    if !damaged.is_empty() {
+        let text = format!(
+            "{} damaged blocks that no other replica could mend: start chunkservers that are down, or restore the data that the log \
+             there names from a backup; then run spline cluster scrub",
+            have(&damaged)
+        );
+        condition.warn(Writes::GoOn, "damaged", text);
+    }
+    let differing = finders(|found| found.chunks);
+    if !differing.is_empty() {
+        let text = format!(
+            "{} found replicas that differ, so a disk has lost writes: see the log there, and replace the disk that differs from all \
+             others; then run spline cluster scrub",
+            have(&differing)
+        );
+        condition.warn(Writes::GoOn, "differing", text);
+    }
 }
 
 /// Warns about processes that called the wrong process, and about unknown replicas.

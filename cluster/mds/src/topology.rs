@@ -36,8 +36,21 @@ pub struct Heartbeat {
     pub lost_peers: Vec<ChunkserverId>,
     /// Connections that it refused lately because they were meant for another process.
     pub refusals: Vec<String>,
+    /// What its checks have found and could not put right.
+    pub unsound: Unsound,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
+}
+
+/// What the checks of a chunkserver have found and could not put right.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Unsound {
+    /// Damaged blocks that no other replica could mend.
+    pub blocks: u64,
+    /// Chunks that have other data on another replica.
+    pub chunks: u64,
+    /// It has checked everything since it started.
+    pub is_complete: bool,
 }
 
 /// The report about one replica.
@@ -185,6 +198,11 @@ impl Topology {
             }
         }
         self.held.insert(id, held);
+        // A restart makes a chunkserver forget what it has found, but mends nothing.
+        if !heartbeat.unsound.is_complete {
+            let (before, found) = (self.unsound(id), &mut heartbeat.unsound);
+            (found.blocks, found.chunks) = (found.blocks.max(before.blocks), found.chunks.max(before.chunks));
+        }
         self.report_lost(id, std::mem::take(&mut heartbeat.lost_peers), now);
         self.seen(id, now);
         if let Some(server) = self.servers.get_mut(&id) {
@@ -285,6 +303,12 @@ impl Topology {
     pub fn refusals(&self, id: ChunkserverId) -> &[String] {
         let report = self.servers.get(&id).and_then(|server| server.report.as_ref());
         report.map_or(&[], |report| &report.refusals)
+    }
+
+    /// What the checks of a chunkserver have found and could not put right.
+    pub fn unsound(&self, id: ChunkserverId) -> Unsound {
+        let report = self.servers.get(&id).and_then(|server| server.report.as_ref());
+        report.map(|report| report.unsound).unwrap_or_default()
     }
 
     /// What is known about a chunkserver; `None` if it has not reported since this process started.

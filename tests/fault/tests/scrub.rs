@@ -1,12 +1,14 @@
-//! A check of all disks: it finds and mends damage that nobody has read, and finds a replica that has lost writes.
+//! A check of all disks: it finds and mends damage that nobody has read, and finds a replica that has lost writes. What it can not
+//! put right is a warning of the cluster.
 
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Cluster, wait_until};
+use spline_harness::{Cluster, metrics, ports, wait_until};
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 
 /// Number of written blocks, all in one chunk.
@@ -37,8 +39,91 @@ fn copy_files(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Restarts the metadata server with metrics. Returns their address.
+fn serve_metrics(cluster: &mut Cluster) -> anyhow::Result<SocketAddr> {
+    let address = ports::free(1)?[0];
+    cluster.mds.add_arguments(&["--metrics-listen", &address.to_string()]);
+    cluster.mds.restart()?;
+    cluster.wait_until_led()?;
+    Ok(address)
+}
+
+/// Waits until status and metrics have these warnings about the data, and no others.
+fn warns_of(cluster: &Cluster, metrics: SocketAddr, kinds: &[&str]) -> anyhow::Result<()> {
+    // Reports from before what the test has just done prove nothing.
+    cluster.wait_until_told()?;
+    wait_until("the warnings", RECOVERY_LIMIT, || {
+        let status = cluster.spline(&["cluster", "status"])?;
+        let warnings = status["warnings"].as_array().context("warnings")?;
+        for kind in ["damaged", "differing"] {
+            let warning = warnings.iter().find(|warning| warning["kind"] == kind);
+            ensure!(warning.is_some() == kinds.contains(&kind), "wanted={kinds:?} found={warnings:?}");
+            ensure!(warning.is_none_or(|warning| warning.to_string().contains("run spline cluster scrub")));
+            let gauge = metrics::sum(metrics, &format!("spline_mds_warnings{{kind=\"{kind}\"}}"))?;
+            ensure!((gauge == 1.0) == warning.is_some(), "kind={kind} gauge={gauge}");
+        }
+        Ok(Some(()))
+    })
+}
+
+/// Restarts a chunkserver with another rate of its check in the background.
+fn change_rate(cluster: &mut Cluster, server: usize, from: &str, to: &str) -> anyhow::Result<()> {
+    let file = cluster.dir().join(format!("chunkserver{}.toml", server + 1));
+    let line = |rate| format!("scrub_rate = {rate:?}");
+    fs::write(&file, fs::read_to_string(&file)?.replace(&line(from), &line(to)))?;
+    cluster.chunkservers[server].restart()?;
+    cluster.wait_until_led()
+}
+
+/// A cluster with [`BLOCKS`] blocks in the volume `disk`, which were not used since its start and are in all checkpoints.
+fn at_rest() -> anyhow::Result<Cluster> {
+    let mut cluster = Cluster::start()?;
+    cluster.create_volume("disk", "1G")?;
+    let export = cluster.export("disk", false)?;
+    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+    (0..BLOCKS).try_for_each(|number| write(&mut client, number, 1))?;
+    is_everywhere(&cluster, BLOCKS - 1, 1)?;
+    for server in &mut cluster.chunkservers {
+        server.terminate(RECOVERY_LIMIT)?;
+        server.start()?;
+    }
+    cluster.wait_until_told()?;
+    cluster.wait_until_led()?;
+    Ok(cluster)
+}
+
+fn leaves_the_cache_alone() -> anyhow::Result<()> {
+    let cluster = at_rest()?;
+    wait_until("a check", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
+    cluster.wait_until_told()?;
+    for server in 0..3 {
+        ensure!(cluster.metric(server, "spline_chunkserver_scrubbed_bytes")? > 0.0);
+        let cached = cluster.metric(server, "spline_chunkserver_open_chunks")?;
+        ensure!(cached == 0.0, "server={server} cached={cached}");
+    }
+    Ok(())
+}
+
+fn warns_of_lasting_damage() -> anyhow::Result<()> {
+    let mut cluster = at_rest()?;
+    (0..3).try_for_each(|server| damage(&cluster, server, 5))?;
+    change_rate(&mut cluster, 0, "0", "8M")?;
+    let metrics = serve_metrics(&mut cluster)?;
+    warns_of(&cluster, metrics, &["damaged"]).context("found in the background")?;
+    change_rate(&mut cluster, 0, "8M", "0")?;
+    cluster.create_volume("other", "1G")?;
+    wait_until("a check", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub", "other"]).map(Some))?;
+    warns_of(&cluster, metrics, &["damaged"]).context("after a restart and a check of something else")?;
+    let export = cluster.export("disk", false)?;
+    write(&mut Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?, 5, 2)?;
+    is_everywhere(&cluster, 5, 2)?;
+    cluster.spline(&["cluster", "scrub"])?;
+    warns_of(&cluster, metrics, &[])
+}
+
 fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
+    let metrics = serve_metrics(&mut cluster)?;
     for volume in ["disk", "other"] {
         cluster.create_volume(volume, "1G")?;
     }
@@ -57,6 +142,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     ensure!(sum(&told, "checked_bytes") == 0, "the other volume has no data: {told}");
     let told = cluster.spline(&["cluster", "scrub", "disk", "--rate", "100M"])?;
     ensure!((sum(&told, "damaged_blocks"), sum(&told, "mended_blocks")) == (3, 3), "{told}");
+    warns_of(&cluster, metrics, &[]).context("all was mended")?;
     for number in [3, 20, 21] {
         is_everywhere(&cluster, number, 1)?;
     }
@@ -84,10 +170,35 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     ensure!(format!("{refused:#}").contains("have other data"), "{refused:#}");
     let told = cluster.spline(&["cluster", "scrub", "--status"])?;
     ensure!(sum(&told, "damaged_blocks") == 0 && sum(&told, "differing_chunks") > 0, "{told}");
-    Ok(())
+    warns_of(&cluster, metrics, &["differing"])?;
+    cluster.mds.restart()?;
+    warns_of(&cluster, metrics, &["differing"]).context("after a restart")?;
+
+    // The chunkserver that has found it must take it back, also if it does not lead any more.
+    let is_finder = |server: &usize| {
+        cluster.metric(*server, "spline_chunkserver_differing_chunks").is_ok_and(|count| count > 0.0)
+    };
+    let finder = &cluster.chunkservers[(0..3).find(is_finder).context("nobody has found it")?];
+    finder.stop()?;
+    [7, 9].into_iter().try_for_each(|number| write(&mut client, number, 3))?;
+    finder.cont()?;
+    is_everywhere(&cluster, 9, 3)?;
+    cluster.wait_until_led()?;
+    cluster.spline(&["cluster", "scrub"])?;
+    warns_of(&cluster, metrics, &[])
 }
 
 #[test]
 fn damage_and_lost_writes_are_found() {
     finds_damage_and_lost_writes().expect("all is found");
+}
+
+#[test]
+fn damage_that_can_not_be_mended_is_a_warning_until_a_check_is_clean() {
+    warns_of_lasting_damage().expect("warns");
+}
+
+#[test]
+fn a_check_keeps_no_checksums_in_memory() {
+    leaves_the_cache_alone().expect("keeps none");
 }

@@ -31,7 +31,7 @@ pub struct Report {
     pub lost_peers: Vec<ChunkserverId>,
     /// The cluster's level, as far as this server knows.
     pub level: Level,
-    /// How far the check has come that an operator has asked for.
+    /// How far the check has come that an operator has asked for, and what remains wrong after all checks.
     pub scrub: Progress,
     /// Its replicas.
     pub copysets: Vec<CopysetReport>,

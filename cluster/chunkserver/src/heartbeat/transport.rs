@@ -210,6 +210,11 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         level: report.level.get(),
         newest_level: Level::newest().get(),
         scrub: Some(scrub_of(&report.scrub)),
+        unsound: Some(pb::Unsound {
+            damaged_blocks: report.scrub.unsound.blocks,
+            differing_chunks: report.scrub.unsound.chunks,
+            complete: report.scrub.unsound.is_complete,
+        }),
         ..Default::default()
     }
 }

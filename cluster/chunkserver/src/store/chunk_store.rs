@@ -8,7 +8,7 @@
 use super::chunk::{Changes, Chunk, Damaged, Merge};
 use super::map::{Map, Slot};
 use super::slab::SLOT_BYTES;
-use super::{Disk, Patience, StoreError};
+use super::{Disk, Patience, StoreError, Visit};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkId, ChunkRange, CopysetId, Extent, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,14 +155,14 @@ impl ChunkStore {
     /// # Errors
     /// `Io`.
     pub fn mend(&self, id: ChunkId, block: u32, bytes: &[u8]) -> Result<bool, StoreError> {
-        self.get(id).map_or(Ok(false), |chunk| chunk.mend(block, bytes))
+        self.visit(id).map_or(Ok(false), |chunk| chunk.mend(block, bytes))
     }
 
     /// As [`Chunk::fill_unknown`]. Blocks.
     ///
     /// # Errors
     /// `Io`.
-    pub fn fill_unknown(&self, chunk: &Arc<Chunk>, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
+    pub fn fill_unknown(&self, chunk: &Chunk, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
         let _still = self.still();
         let filled = chunk.fill_unknown(first, bytes)?;
         self.remove_if_empty(chunk);
@@ -309,6 +309,11 @@ impl ChunkStore {
         Some(chunk)
     }
 
+    /// Like [`ChunkStore::get`], for work that goes through all chunks once. It must not push the checksums that guests need out of memory.
+    pub fn visit(&self, id: ChunkId) -> Option<Visit> {
+        self.shared().get(&id).cloned().map(Visit)
+    }
+
     /// The disk that has the chunks.
     pub fn disk(&self) -> &Arc<Disk> {
         &self.disk
@@ -337,9 +342,9 @@ impl ChunkStore {
         Ok(())
     }
 
-    fn remove_if_empty(&self, chunk: &Arc<Chunk>) {
+    fn remove_if_empty(&self, chunk: &Chunk) {
         // It may have been removed before, and a newer one may have its id.
-        let is_current = self.shared().get(&chunk.id()).is_some_and(|found| Arc::ptr_eq(found, chunk));
+        let is_current = self.shared().get(&chunk.id()).is_some_and(|found| std::ptr::eq(&**found, chunk));
         if is_current && chunk.is_empty() {
             self.remove(chunk.id());
         }

@@ -44,7 +44,15 @@ impl Told {
 fn names_servers(kind: &str) -> bool {
     matches!(
         kind,
-        "no_copysets" | "stopped" | "down" | "address" | "out_of_reach" | "refusals" | "unknown_replicas"
+        "no_copysets"
+            | "stopped"
+            | "down"
+            | "address"
+            | "out_of_reach"
+            | "damaged"
+            | "differing"
+            | "refusals"
+            | "unknown_replicas"
     )
 }
 
@@ -59,6 +67,8 @@ fn remedied(kind: &str) -> &str {
         "down" => "no chunkserver with replicas is down",
         "address" => "every chunkserver with replicas has an address that others can reach",
         "out_of_reach" => "all chunkservers with replicas can be reached by the others",
+        "damaged" => "no damaged block is known any more",
+        "differing" => "no replicas are known to differ any more",
         "one_zone" => "the replicas of every copyset are in different zones",
         "old_copy" => "this metadata server runs on its newest data",
         "other_cluster" => "no process of another cluster calls this metadata server",

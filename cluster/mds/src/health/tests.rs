@@ -226,3 +226,18 @@ fn replicas_that_have_stopped_and_zones_that_are_shared_are_told() {
     lab.register(3, "10.0.0.3:6800", "a");
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["one_zone"]));
 }
+
+#[test]
+fn findings_of_checks_stand_until_a_full_check_is_clean() {
+    let mut lab = Lab::new();
+    let mut hear = |number, blocks, chunks, is_complete| {
+        let unsound = Unsound { blocks, chunks, is_complete };
+        lab.hear(number, Heartbeat { unsound, ..Heartbeat::default() }, lab.start);
+        lab.told(lab.start)
+    };
+    assert_eq!(hear(4, 1, 1, true), (Writes::GoOn, vec![]), "it has no replicas any more");
+    assert_eq!(hear(3, 2, 1, true), (Writes::GoOn, vec!["damaged", "differing"]));
+    assert_eq!(hear(3, 0, 0, false).1, ["damaged", "differing"], "it was only restarted");
+    assert_eq!(hear(3, 0, 1, true).1, ["differing"]);
+    assert_eq!(hear(3, 0, 0, true), (Writes::GoOn, vec![]));
+}

@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::scheduler::view::server_state;
 use crate::state::MetaState;
 use crate::state::record::Replacing;
-use crate::topology::{Heartbeat, ReplicaReport, Topology};
+use crate::topology::{Heartbeat, ReplicaReport, Topology, Unsound};
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::collections::HashMap;
@@ -62,6 +62,7 @@ impl pb::cluster_server::Cluster for Service {
                 used: asked.used_bytes,
                 full: asked.full,
                 misled: false,
+                unsound: asked.unsound.map(unsound).unwrap_or_default(),
                 version: asked.version,
                 newest_level: Level::new(asked.newest_level),
                 lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
@@ -184,6 +185,10 @@ fn scrub_report(report: pb::ScrubReport) -> Report {
         unread: report.unread_bytes,
         is_done: report.done,
     }
+}
+
+fn unsound(found: pb::Unsound) -> Unsound {
+    Unsound { blocks: found.damaged_blocks, chunks: found.differing_chunks, is_complete: found.complete }
 }
 
 fn scrub_reply((asked, servers): (Check, Vec<(ChunkserverId, Stage, Report)>)) -> pb::ScrubReply {

@@ -344,3 +344,24 @@ fn a_slab_with_a_damaged_header_does_not_keep_the_server_from_starting() {
     assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { .. })));
     assert!(!path.exists());
 }
+
+#[test]
+fn a_visit_leaves_the_checksums_in_memory_as_they_were() {
+    for is_used in [false, true] {
+        let mut bench = Bench::new();
+        apply(&bench.store, &Op::Write(0, 4096, 7), Merge::Verified);
+        let maps = bench.checkpoint();
+        bench.crash(&maps);
+        if is_used {
+            bench.read(0, 4096).expect("reads");
+        }
+        let is_sound = || bench.store.visit(id()).expect("exists").verify(0..1).expect("reads").is_empty();
+        assert!(is_sound());
+        assert_eq!(bench.store.disk().cached_chunks(), usize::from(is_used));
+        // A wrong checksum on the disk shows whether the right one is still in memory.
+        let (_, slot) = maps[&id()].slots().next().expect("a slot");
+        let slab = bench.slabs.find(slot).expect("is there");
+        slab.file().expect("is open").write_all_at(&[9; 4], slab.sums_at(slot)).expect("writes");
+        assert_eq!(is_sound(), is_used);
+    }
+}

@@ -1,0 +1,81 @@
+//! What checks have found and could not put right. A finding stands until its chunk is found sound, or is gone.
+//!
+//! Called by [`super::Scrub`]. Pure. At most two entries for each chunk of the server (`bounded`). Must not know: how a chunk is checked.
+
+use super::Progress;
+use spline_types::{ChunkId, CopysetId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The sum of the findings of a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Unsound {
+    /// Damaged blocks that no peer could mend.
+    pub blocks: u64,
+    /// Chunks that have other data on another replica.
+    pub chunks: u64,
+    /// Whether everything was checked since the start. Until then, what was found before the start may still be there.
+    pub is_complete: bool,
+}
+
+/// The findings of a server, by chunk.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    damaged: BTreeMap<(CopysetId, ChunkId), u64>,
+    differing: BTreeSet<(CopysetId, ChunkId)>,
+    is_complete: bool,
+}
+
+impl Findings {
+    /// Notes the result of a chunk's check. What could not be read or compared ends no finding.
+    pub(super) fn note(&mut self, copyset: CopysetId, chunk: ChunkId, found: &Progress) {
+        let key = (copyset, chunk);
+        if found.damaged > found.mended {
+            self.damaged.insert(key, found.damaged - found.mended);
+        } else if found.unread == 0 {
+            self.damaged.remove(&key);
+        }
+        if found.differing > 0 {
+            self.differing.insert(key);
+        } else if found.uncompared == 0 {
+            self.differing.remove(&key);
+        }
+    }
+
+    /// Whether another replica of the chunk was found to differ.
+    pub(super) fn differs(&self, copyset: CopysetId, chunk: ChunkId) -> bool {
+        self.differing.contains(&(copyset, chunk))
+    }
+
+    /// Notes the end of a check, and forgets chunks that are gone. `is_full`: it has left nothing out.
+    pub(super) fn end_check(&mut self, is_full: bool, exists: impl Fn(CopysetId, ChunkId) -> bool) {
+        self.damaged.retain(|(copyset, chunk), _| exists(*copyset, *chunk));
+        self.differing.retain(|(copyset, chunk)| exists(*copyset, *chunk));
+        self.is_complete |= is_full;
+    }
+
+    pub(super) fn sum(&self) -> Unsound {
+        let (blocks, chunks) = (self.damaged.values().sum(), self.differing.len() as u64);
+        Unsound { blocks, chunks, is_complete: self.is_complete }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_types::{ChunkIndex, VolumeId};
+
+    #[test]
+    fn a_finding_stands_until_its_chunk_is_sound_or_gone() {
+        let (mut findings, copyset, clean) = (Findings::default(), CopysetId::new(1), Progress::default());
+        let chunk = |index| ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) };
+        for index in [0, 1, 1] {
+            findings.note(copyset, chunk(index), &Progress { damaged: 3, mended: 1, differing: 2, ..clean });
+        }
+        findings.note(copyset, chunk(0), &Progress { unread: 4096, uncompared: 1, ..clean });
+        findings.end_check(false, |_, _| true);
+        assert_eq!(findings.sum(), Unsound { blocks: 4, chunks: 2, is_complete: false });
+        findings.note(copyset, chunk(0), &clean);
+        findings.end_check(true, |_, id| id == chunk(0));
+        assert_eq!(findings.sum(), Unsound { blocks: 0, chunks: 0, is_complete: true });
+    }
+}
