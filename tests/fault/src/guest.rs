@@ -93,12 +93,17 @@ impl GuestLoad {
         Duration::from_micros(self.told.longest_gap.load(Ordering::Acquire))
     }
 
+    /// Begins [`Self::finish`] without waiting for it.
+    pub fn stop(&self) {
+        self.told.stop.store(true, Ordering::Release);
+    }
+
     /// Stops sending, waits for all answers, reads all blocks and returns the history.
     ///
     /// # Errors
     /// The defect that the workload has found.
     pub fn finish(self) -> anyhow::Result<History> {
-        self.told.stop.store(true, Ordering::Release);
+        self.stop();
         self.join()
     }
 

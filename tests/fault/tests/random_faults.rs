@@ -337,13 +337,16 @@ impl Stage {
 
     /// All clients end without an error. After a restart of the whole cluster, all data is still there.
     fn finish(mut self) -> anyhow::Result<Stalls> {
+        // All stop first: reading block after block takes long beside the load of the others.
+        self.loads.iter().for_each(Workload::stop);
+        self.guest_load.iter().for_each(GuestLoad::stop);
+        let mut lanes = self.large_load.finish().context(LARGE)?;
         let mut histories = Vec::new();
         for load in self.loads.drain(..) {
             histories.push(load.finish()?);
         }
         let guest_load = self.guest_load.take().context("its volume is elsewhere")?;
         let mut of_guest = guest_load.finish().context(GUEST)?;
-        let mut lanes = self.large_load.finish().context(LARGE)?;
         for nebd in self.exports.iter_mut().map(|export| &mut export.nebd).chain([&mut self.guest.nebd]) {
             nebd.kill9()?;
         }
