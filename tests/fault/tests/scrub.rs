@@ -166,7 +166,10 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     copy_files(&copy, &pool)?;
     cluster.chunkservers[2].start()?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
-    let refused = cluster.spline(&["cluster", "scrub"]).err().context("nothing was found")?;
+    // Only a leader compares, and the status does not show at once that the restarted server has ceased to be one.
+    let refused = wait_until("a check to find something", RECOVERY_LIMIT, || {
+        Ok(cluster.spline(&["cluster", "scrub"]).err())
+    })?;
     ensure!(format!("{refused:#}").contains("have other data"), "{refused:#}");
     let told = cluster.spline(&["cluster", "scrub", "--status"])?;
     ensure!(sum(&told, "damaged_blocks") == 0 && sum(&told, "differing_chunks") > 0, "{told}");
