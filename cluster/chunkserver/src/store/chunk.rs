@@ -312,7 +312,10 @@ impl Chunk {
     pub fn shed(&self) -> io::Result<()> {
         let Ok(mut state) = self.state.try_write() else { return Ok(()) };
         self.save_sums(&mut state)?;
-        state.sums = Sums::default();
+        // `end_doubts` needs them, and can not read them again.
+        if state.doubtful.is_empty() {
+            state.sums = Sums::default();
+        }
         Ok(())
     }
 

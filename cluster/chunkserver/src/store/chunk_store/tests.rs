@@ -365,3 +365,22 @@ fn a_visit_leaves_the_checksums_in_memory_as_they_were() {
         assert_eq!(is_sound(), is_used);
     }
 }
+
+#[test]
+fn doubts_can_be_ended_after_other_chunks_have_filled_the_cache() {
+    let mut bench = Bench::new();
+    apply(&bench.store, &Op::Write(0, 4096, 7), Merge::Verified);
+    let recorded = bench.checkpoint();
+    bench.write_raw(0, 3000, &[8]);
+    bench.crash(&recorded);
+    apply(&bench.store, &Op::Write(0, 512, 9), Merge::Kept);
+    for index in 2..40 {
+        let other = ChunkId { index: ChunkIndex::new(index), ..id() };
+        bench
+            .store
+            .write(other, range(0, 4096), &[1; 4096], Merge::Kept, Patience::Blocking)
+            .expect("writes");
+    }
+    bench.store.unsynced().end_doubts();
+    assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { block: 0, .. })));
+}
