@@ -195,7 +195,10 @@ impl Scrub {
         for at in 0..all.len() {
             let (id, copyset) = &all[(first + at) % all.len()];
             // Until the log is applied again, data may be newer than its checksums.
-            while !copyset.is_replayed() && Instant::now() < pass.patient_until {
+            // Without a leader, nobody compares the replicas.
+            while !(copyset.is_replayed() && copyset.group().is_in_touch())
+                && Instant::now() < pass.patient_until
+            {
                 tokio::time::sleep(RETRY).await;
             }
             if !copyset.is_replayed() {
@@ -283,7 +286,8 @@ impl Scrub {
         let status = copyset.group().status();
         let (mut differing, mut uncompared) = (0, 0);
         if status.role != Role::Leader && !self.findings().differs(id, chunk) {
-            return (0, 0);
+            let is_led = status.leader.is_some() && copyset.group().is_in_touch();
+            return (0, u64::from(!is_led));
         }
         for peer in status.voters.into_iter().filter(|peer| *peer != copyset.group().node()) {
             if pass.silent.get(&peer).is_some_and(|until| *until > Instant::now()) {
