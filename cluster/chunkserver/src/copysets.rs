@@ -1,7 +1,8 @@
 //! The copysets of a data directory.
 //!
 //! The directory of a replica is `copysets/<id>/`, or `copysets/<id>.<number>/` if the replica was added later
-//! (see [`places`]). It has the file `checkpoint`, and while the replica is copied from a peer also `arriving`.
+//! (see [`places`]). It has the files `checkpoint` and `maps-<number>`, and while the replica is copied from a
+//! peer also `arriving`.
 //!
 //! Called by the service (look-up) and the heartbeat (create, remove). Must not know: frames, the metadata
 //! server.

@@ -7,6 +7,7 @@
 
 pub mod ages;
 pub mod incoming;
+pub mod map_file;
 pub mod meta;
 pub mod snapshot;
 
@@ -22,6 +23,7 @@ use ages::Ages;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use incoming::{Arriving, Incoming};
+use map_file::MapFile;
 use meta::{Meta, boot_id};
 use snapshot::{Sink, Source, Staged};
 use spline_process::shortage::Shortage;
@@ -49,6 +51,7 @@ pub struct Found {
     pub meta: Meta,
     /// Chunks that were arriving with a snapshot.
     pub arriving: Arriving,
+    map_file: MapFile,
 }
 
 impl Found {
@@ -57,12 +60,12 @@ impl Found {
     /// # Errors
     /// If a file can not be read or decoded.
     pub fn load(disk: &Disk, copyset: CopysetId, dir: &Path) -> io::Result<Self> {
-        let meta = Meta::load(dir, copyset)?;
-        let arriving = Arriving::load(dir, copyset, meta.position)?;
-        let mut found = Self { meta, arriving };
-        let maps = found.meta.maps.values_mut().chain(found.arriving.maps.values_mut());
+        let (mut meta, mut map_file) = Meta::open(dir, copyset)?;
+        let mut arriving = Arriving::load(dir, copyset, meta.position)?;
+        let maps = meta.maps.values_mut().chain(map_file.maps.values_mut()).chain(arriving.maps.values_mut());
         maps.for_each(|map| disk.slabs.claim(Arc::make_mut(map)));
-        Ok(found)
+        meta.maps.extend(map_file.maps.clone());
+        Ok(Self { meta, arriving, map_file })
     }
 
     /// Returns the claimed slots, each as often as it was claimed.
@@ -99,7 +102,7 @@ pub struct Shared {
     /// The last durable checkpoint, without its maps.
     durable: Mutex<Meta>,
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a snapshot.
-    recording: Mutex<()>,
+    recording: Mutex<MapFile>,
     incoming: Mutex<Incoming>,
     ages: Mutex<Ages>,
 }
@@ -113,7 +116,7 @@ impl Shared {
         disk: Arc<Disk>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let Found { meta: mut durable, arriving } = found;
+        let Found { meta: mut durable, arriving, map_file } = found;
         let store = ChunkStore::new(disk, copyset, &std::mem::take(&mut durable.maps));
         let incoming = Mutex::new(Incoming::new(&store, arriving));
         let fence = RwLock::new(durable.fence.clone());
@@ -133,7 +136,7 @@ impl Shared {
             metrics,
             ages: Mutex::new(Ages::since(index_of(durable.position))),
             durable: Mutex::new(durable),
-            recording: Mutex::default(),
+            recording: Mutex::new(map_file),
             incoming,
         }
     }
@@ -176,9 +179,9 @@ impl Shared {
 
     /// Makes a checkpoint durable, unless a snapshot has brought a newer one since. Blocks.
     fn record(&self, meta: &Meta) -> io::Result<()> {
-        let _recording = self.recording.lock().expect("no panic under the lock");
+        let mut map_file = self.recording.lock().expect("no panic under the lock");
         if self.durable().position <= meta.position {
-            meta.save(&self.dir, self.copyset, self.level())?;
+            meta.record(&mut map_file, &self.dir, self.copyset, self.level())?;
             self.set_durable(meta);
         }
         Ok(())
@@ -191,8 +194,8 @@ impl Shared {
         meta: &Meta,
         take: impl FnOnce() -> io::Result<BTreeMap<ChunkId, Arc<Chunk>>>,
     ) -> io::Result<()> {
-        let _recording = self.recording.lock().expect("no panic under the lock");
-        meta.save(&self.dir, self.copyset, self.level())?;
+        let mut map_file = self.recording.lock().expect("no panic under the lock");
+        meta.record(&mut map_file, &self.dir, self.copyset, self.level())?;
         self.set_durable(meta);
         self.store.replace(take()?);
         *self.ages() = Ages::since(index_of(meta.position));
@@ -333,10 +336,6 @@ impl StateMachine for CopysetMachine {
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
         let fence = self.shared.fence.read().expect("no panic under the lock").clone();
         Box::new(Job { unsynced: self.shared.store.unsynced(), fence, shared: Arc::clone(&self.shared) })
-    }
-
-    fn checkpoint_bytes(&self) -> u64 {
-        may_wait(|| self.shared.dir.join(meta::FILE_NAME).metadata()).map_or(0, |file| file.len())
     }
 
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {

@@ -22,8 +22,6 @@ const CHECKPOINTS_AT_ONCE: usize = 2;
 pub(crate) const HURRIED_CHECKPOINTS: usize = 8;
 /// A group keeps at most the log of so many checkpoints for receivers of snapshots: 2 GiB by default.
 const KEPT_CHECKPOINTS: u64 = 32;
-/// Between two checkpoints the log grows by at least this many times what a checkpoint writes again of data at rest.
-const LOG_PER_REWRITTEN: u64 = 16;
 
 /// What a group's log needs now.
 enum Due {
@@ -52,13 +50,9 @@ fn purgeable(member: &Member, checkpoint_log_bytes: u64) -> u64 {
 fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
     let purgeable = purgeable(member, host.checkpoint_log_bytes);
     let pinned = pinned.filter(|index| *index <= purgeable || host.wal.is_overgrown());
-    let is_worth_it = member.log.bytes_since_checkpoint() >= LOG_PER_REWRITTEN * member.log.rewritten();
-    let is_saved = |index| member.raft.borrow_watched().snapshot.is_some_and(|id| id.index >= index);
-    let at_rest = || {
-        member.log.large_at_rest().filter(|index| *index <= purgeable && (is_worth_it || is_saved(*index)))
-    };
+    let at_rest = || member.log.large_at_rest().filter(|index| *index <= purgeable);
     let Some(pinned) = pinned.or_else(at_rest) else {
-        let is_long = is_worth_it && member.log.bytes_since_checkpoint() >= host.checkpoint_log_bytes;
+        let is_long = member.log.bytes_since_checkpoint() >= host.checkpoint_log_bytes;
         // After a start the log may be long before any of it is applied.
         let is_due = is_long && member.has_unsaved();
         return if is_due { Due::Checkpoint(Purge::Usual(host.checkpoint_log_bytes)) } else { Due::Nothing };

@@ -73,8 +73,6 @@ struct State {
     appended: u64,
     marks: VecDeque<(u64, u64)>,
     checkpointed: u64,
-    /// As [`crate::StateMachine::checkpoint_bytes`], of the last checkpoint.
-    rewritten: u64,
     /// The last large entry since the start, and when it was appended.
     large: Option<(u64, Moment)>,
 }
@@ -154,17 +152,11 @@ impl LogStore {
         state.appended.saturating_sub(state.checkpointed)
     }
 
-    /// Notes that a checkpoint covers everything up to `index`, and how many bytes it takes whatever has changed.
-    pub(crate) fn checkpointed(&self, index: u64, rewritten: u64) {
+    /// Notes that a checkpoint covers everything up to `index`.
+    pub(crate) fn checkpointed(&self, index: u64) {
         let mut state = self.state();
-        state.rewritten = rewritten;
         let at = state.marks.iter().rev().find(|(mark, _)| *mark <= index).map(|(_, bytes)| *bytes);
         state.checkpointed = state.checkpointed.max(at.unwrap_or(0));
-    }
-
-    /// Bytes that each checkpoint writes, however little has changed.
-    pub(crate) fn rewritten(&self) -> u64 {
-        self.state().rewritten
     }
 
     /// Bytes of the entries after `index`, as exact as the marks; `None` if some of them are purged.

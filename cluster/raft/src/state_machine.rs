@@ -42,11 +42,6 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Notes what is dirty now. Must be cheap. `apply` is called again while the job runs.
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob>;
 
-    /// About how many bytes a checkpoint writes even if nothing has changed. The more, the rarer checkpoints are.
-    fn checkpoint_bytes(&self) -> u64 {
-        0
-    }
-
     /// Returns the last durable checkpoint and a reader for its contents. The contents may be newer than the
     /// checkpoint, because the receiver applies the log from the checkpoint on again.
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)>;

@@ -14,10 +14,12 @@
 //!
 //! Sections: count u32, (tag u32, length u32, bytes)*. New content gets a new section. A reader must know every section with
 //! an even tag, and skips unknown ones with an odd tag. Tag 1: the boot id of the machine. Tag 2: the chunks, count u32,
-//! (volume u64, index u32, map as in [`crate::store::map`])*.
+//! (volume u64, index u32, map as in [`crate::store::map`])*. Tag 4, instead of tag 2: the part of a
+//! [map file](super::map_file) that has the chunks, number u64 | bytes u64. A running replica writes tag 4.
 //!
 //! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::takeover`] reads them.
 
+use super::map_file::{MapFile, Prefix};
 use crate::fence::{FenceTable, Mark};
 use crate::store::Maps;
 use crate::store::checksum::crc32c;
@@ -43,6 +45,8 @@ const MAGIC: &[u8; 8] = b"SPLCSMET";
 const BOOT: u32 = 1;
 /// Tag of the section with the chunks.
 const CHUNKS: u32 = 2;
+/// Tag of the section that names a map file.
+const MAP_FILE: u32 = 4;
 /// Name of the file in the copyset's directory.
 pub const FILE_NAME: &str = "checkpoint";
 
@@ -93,6 +97,13 @@ pub fn boot_id() -> Bytes {
 impl Meta {
     /// Encodes the file in the version of `level`.
     pub fn encode(&self, copyset: CopysetId, level: Level) -> Vec<u8> {
+        let mut chunks = Vec::new();
+        put_maps(&mut chunks, &self.maps);
+        self.encode_with((CHUNKS, &chunks), copyset, level)
+    }
+
+    /// `maps` is the section that has the chunks or names them.
+    fn encode_with(&self, maps: (u32, &[u8]), copyset: CopysetId, level: Level) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_slice(MAGIC);
         out.put_u32_le(VERSIONS.at(level));
@@ -101,9 +112,8 @@ impl Meta {
         put_count(&mut out, self.membership.len());
         out.put_slice(&self.membership);
         put_fence(&mut out, &self.fence);
-        let mut chunks = Vec::new();
-        put_maps(&mut chunks, &self.maps);
-        let sections = [(BOOT, &self.boot[..]), (CHUNKS, &chunks[..])];
+
+        let sections = [(BOOT, &self.boot[..]), maps];
         put_count(&mut out, sections.len());
         for (tag, content) in sections {
             out.put_u32_le(tag);
@@ -115,19 +125,19 @@ impl Meta {
         out
     }
 
-    /// Decodes the file.
+    /// Decodes the file. Also returns what it names of a map file.
     ///
     /// # Errors
     /// The reason, if it is not valid.
-    pub fn decode(bytes: &[u8], copyset: CopysetId) -> Result<Self, String> {
+    pub fn decode(bytes: &[u8], copyset: CopysetId) -> Result<(Self, Prefix), String> {
         let (version, mut body) = checked(bytes, MAGIC, &VERSIONS)?;
         if version < MAPS {
             return Err(format!("it has an older version and was not taken over: version={version}"));
         }
         let mut meta =
             Self::take_head(&mut body, copyset).map_err(|error| format!("bad content: {error}"))?;
-        meta.take_sections(body).map_err(|error| format!("bad content: {error}"))?;
-        Ok(meta)
+        let prefix = meta.take_sections(body).map_err(|error| format!("bad content: {error}"))?;
+        Ok((meta, prefix))
     }
 
     /// Decodes a file of an older version. Returns the version and the chunks that it names, without maps.
@@ -164,7 +174,8 @@ impl Meta {
         Ok(Self { position, membership, fence, maps: Maps::new(), boot: Bytes::new() })
     }
 
-    fn take_sections(&mut self, mut body: &[u8]) -> Result<(), String> {
+    fn take_sections(&mut self, mut body: &[u8]) -> Result<Prefix, String> {
+        let mut prefix = Prefix::default();
         for _ in 0..take_count(&mut body, 8)? {
             let tag = body.get_u32_le();
             let length = take_count(&mut body, 1)?;
@@ -173,16 +184,40 @@ impl Meta {
             match tag {
                 BOOT => self.boot = Bytes::copy_from_slice(section),
                 CHUNKS => self.maps = take_maps(&mut section)?,
+                MAP_FILE => {
+                    let mut number = || section.try_get_u64_le().map_err(|_| "too short");
+                    prefix = Prefix { number: number()?, bytes: number()? };
+                }
                 tag if tag.is_multiple_of(2) => {
                     return Err(format!("unknown section, upgrade this chunkserver: tag={tag}"));
                 }
                 _ => {}
             }
         }
+        Ok(prefix)
+    }
+
+    /// Writes the file durably in `dir`, and the maps that have changed to `map_file`. May be called again after an error.
+    ///
+    /// # Errors
+    /// If the disk fails or is full.
+    pub fn record(
+        &self,
+        map_file: &mut MapFile,
+        dir: &Path,
+        copyset: CopysetId,
+        level: Level,
+    ) -> io::Result<()> {
+        let Prefix { number, bytes } = map_file.store(&self.maps, dir, copyset, level)?;
+        let section = [number, bytes].map(u64::to_le_bytes).concat();
+        replace_file(dir, FILE_NAME, &self.encode_with((MAP_FILE, &section), copyset, level))?;
+        if let Err(error) = map_file.remove_others(dir) {
+            tracing::warn!(%copyset, %error, "could not delete an old map file, the next checkpoint tries again");
+        }
         Ok(())
     }
 
-    /// Writes the file durably in `dir`.
+    /// Writes the file durably in `dir`, with all maps in it.
     ///
     /// # Errors
     /// If the disk fails or is full.
@@ -195,10 +230,21 @@ impl Meta {
     /// # Errors
     /// If it can not be read or decoded.
     pub fn load(dir: &Path, copyset: CopysetId) -> io::Result<Self> {
+        let (mut meta, map_file) = Self::open(dir, copyset)?;
+        meta.maps.extend(map_file.maps);
+        Ok(meta)
+    }
+
+    /// Like [`Meta::load`], but leaves the maps of a map file in that.
+    ///
+    /// # Errors
+    /// If either can not be read or decoded.
+    pub fn open(dir: &Path, copyset: CopysetId) -> io::Result<(Self, MapFile)> {
         let path = dir.join(FILE_NAME);
-        Self::decode(&fs::read(&path)?, copyset).map_err(|why| {
+        let (meta, prefix) = Self::decode(&fs::read(&path)?, copyset).map_err(|why| {
             io::Error::new(io::ErrorKind::InvalidData, format!("checkpoint: {why} path={}", path.display()))
-        })
+        })?;
+        Ok((meta, MapFile::load(dir, copyset, prefix)?))
     }
 }
 
@@ -387,7 +433,7 @@ mod tests {
         ]
         .concat();
         assert_eq!(bytes, sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]));
-        assert_eq!(Meta::decode(&bytes, CopysetId::new(5)), Ok(meta()));
+        assert_eq!(Meta::decode(&bytes, CopysetId::new(5)), Ok((meta(), Prefix::default())));
         assert!(Meta::decode_older(&bytes, CopysetId::new(5)).is_err());
     }
 
@@ -396,7 +442,7 @@ mod tests {
         let with = |tag| {
             let sections = [1, 0, 0, 0, tag, 0, 0, 0, 3, 0, 0, 0, b'n', b'e', b'w'];
             let bytes = sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]);
-            Meta::decode(&bytes, CopysetId::new(5))
+            Meta::decode(&bytes, CopysetId::new(5)).map(|(meta, _)| meta)
         };
         assert_eq!(with(0x21), Ok(Meta { boot: Bytes::new(), maps: Maps::new(), ..meta() }));
         assert!(with(0x22).is_err_and(|why| why.contains("tag=34")));
@@ -423,5 +469,10 @@ mod tests {
         meta().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves");
         Meta::default().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves again");
         assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), Meta::default());
+        meta().record(&mut MapFile::default(), dir.path(), CopysetId::new(5), Level::FIRST).expect("records");
+        assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), meta());
+        let bytes = fs::read(dir.path().join(FILE_NAME)).expect("reads");
+        let golden = b"\x04\0\0\0\x10\0\0\0\x01\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0";
+        assert!(bytes[..bytes.len() - 4].ends_with(golden), "the last section names the map file");
     }
 }

@@ -72,7 +72,7 @@ impl<S: StateMachine> Adapter<S> {
         let applied = last.position.as_ref().map(log_id);
         let recovered = to_meta(&last)?;
         if let Some(position) = &last.position {
-            log.checkpointed(position.index, machine.checkpoint_bytes());
+            log.checkpointed(position.index);
         }
         let replay_until = log.last().map(|last| last.index);
         let _alive = alive;
@@ -208,14 +208,7 @@ impl<S: StateMachine> RaftStateMachine<TypeConfig> for Adapter<S> {
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let job = Mutex::new(Some(self.machine.begin_checkpoint()));
-        Builder {
-            group: self.group,
-            job,
-            bytes: self.machine.checkpoint_bytes(),
-            meta,
-            log: self.log.clone(),
-            metrics: self.metrics.clone(),
-        }
+        Builder { group: self.group, job, meta, log: self.log.clone(), metrics: self.metrics.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
@@ -259,8 +252,6 @@ fn to_meta(checkpoint: &Checkpoint) -> io::Result<Option<SnapshotMeta>> {
 pub(crate) struct Builder {
     group: GroupId,
     job: Mutex<Option<Box<dyn CheckpointJob>>>,
-    /// As [`StateMachine::checkpoint_bytes`].
-    bytes: u64,
     meta: SnapshotMeta,
     log: LogStore,
     metrics: Arc<Metrics>,
@@ -277,7 +268,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             return Err(error);
         }
         if let Some(last) = &self.meta.last_log_id {
-            self.log.checkpointed(last.index, self.bytes);
+            self.log.checkpointed(last.index);
         }
         self.metrics.checkpoints.inc();
         Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotData::Local })
