@@ -7,9 +7,10 @@
 CARGO ?= cargo
 # These tests start real processes.
 PROCESS_TESTS = -p spline-conformance -p spline-fault -p spline-e2e
-# For make soak: rounds of each fault test, and the duration of the random schedule of faults.
+# For make soak: rounds of each fault test, the duration of the random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
+CUTS ?= 10000
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
@@ -49,10 +50,11 @@ test: cargo tools
 	$(CARGO) build --workspace --bins --tests --locked
 	RUST_TEST_THREADS=2 $(CARGO) test --workspace --locked
 
-# Runs the tests with real processes on optimised binaries, with more rounds and larger images. The random schedule of faults
-# prints its seed; SPLINE_SEED=... repeats it.
+# Runs the power cuts and the tests with real processes on optimised binaries, with more rounds and larger images. Random tests
+# print their seed; SPLINE_SEED=... repeats it.
 soak: cargo tools
 	$(CARGO) build --release --workspace --bins --locked
+	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
 
 bench: cargo tools

@@ -1,0 +1,95 @@
+//! Random changes of a chunk, and what it must contain after them.
+
+use bytes::Bytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Seq, VolumeId,
+};
+
+/// Changes stay in four parts, so that they often meet. These lie in two pieces of a raft snapshot.
+const START: u32 = 6 * PART;
+const BYTES: u32 = 4 * PART;
+
+/// The range of a chunk that is changed.
+pub(crate) fn window() -> ChunkRange {
+    ChunkRange::new(START, BYTES).expect("inside")
+}
+
+/// The window of a chunk that was never written.
+pub(crate) fn zeros() -> Bytes {
+    vec![0; BYTES as usize].into()
+}
+
+pub(crate) fn chunk(number: usize) -> ChunkId {
+    ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(number as u32) }
+}
+
+#[derive(Clone)]
+pub(crate) struct Change {
+    pub(crate) chunk: usize,
+    op: ChunkOp,
+    range: ChunkRange,
+    pub(crate) payload: Bytes,
+}
+
+impl Change {
+    /// A write to the first chunk. `at` counts from the start of the window.
+    pub(crate) fn write(at: u32, length: u32, byte: u8) -> Self {
+        let range = ChunkRange::new(START + at, length).expect("inside");
+        Self { chunk: 0, op: ChunkOp::Write, range, payload: vec![byte; length as usize].into() }
+    }
+
+    pub(crate) fn random(chunk: usize, rng: &mut StdRng) -> Self {
+        let op = match rng.random_range(0..50) {
+            0 => {
+                return Self {
+                    chunk,
+                    op: ChunkOp::Discard,
+                    range: ChunkRange::whole(),
+                    payload: Bytes::new(),
+                };
+            }
+            1..8 => ChunkOp::Discard,
+            8..11 => ChunkOp::WriteZeroes,
+            _ => ChunkOp::Write,
+        };
+        // Less than a block, whole blocks, whole parts, parts with something before and after.
+        let (unit, units) = match rng.random_range(0..10) {
+            0..4 => (1, 1..BLOCK),
+            4..7 => (BLOCK, 1..6),
+            7..9 => (PART, 1..3),
+            _ => (1, PART..5 * PART / 2),
+        };
+        let length = unit * rng.random_range(units);
+        let at = unit * rng.random_range(0..=(BYTES - length) / unit);
+        let mut payload = Vec::new();
+        if op == ChunkOp::Write {
+            // With a prime length, the pattern differs in each block.
+            let mut pattern = [0u8; 251];
+            rng.fill(&mut pattern);
+            payload = pattern.repeat(length as usize / pattern.len() + 1);
+            payload.truncate(length as usize);
+        }
+        Self {
+            chunk,
+            op,
+            range: ChunkRange::new(START + at, length).expect("inside"),
+            payload: payload.into(),
+        }
+    }
+
+    pub(crate) fn command(&self, copyset: CopysetId) -> ChunkCommand {
+        let fence = FenceTag { epoch: Epoch::new(1), seq: Seq::new(1), floor: Seq::new(1) };
+        ChunkCommand { copyset, chunk: chunk(self.chunk), op: self.op, range: self.range, fence }
+    }
+
+    /// Returns the window after this change.
+    pub(crate) fn after(&self, before: &[u8]) -> Bytes {
+        let from = self.range.offset().saturating_sub(START) as usize;
+        let to = BYTES.min(self.range.end() - START) as usize;
+        let new = if self.op == ChunkOp::Write { self.payload.clone() } else { zeros().slice(from..to) };
+        [&before[..from], &new, &before[to..]].concat().into()
+    }
+}

@@ -1,0 +1,56 @@
+//! The store and the log together: power cuts under a real ext4, and a random model of three replicas.
+//!
+//! Tests: [`power_cuts`], [`model`], [`names`], [`takeover`]. They write [`change`]s to a [`server`], which has raft, or
+//! to a [`replica`], for which the test plays raft. [`history`] checks the data of a replica, [`audit`] the names of slots.
+//!
+//! A write on its way down: ext4 → [`device`] (a loop device) → [`fuse`] → [`recording`]. The product has no hooks for this.
+
+mod audit;
+mod change;
+mod device;
+mod fuse;
+mod history;
+mod model;
+mod names;
+mod power_cuts;
+mod recording;
+mod replica;
+mod server;
+mod takeover;
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+/// Long enough for the slowest machine. Only a failing test waits this long.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Makes the other tests wait. A program that one test starts holds all open files for a moment, so another test could
+/// neither unmount its disk nor lock its log again.
+fn alone() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Prints the seed. It repeats the choices of a test, but not the order in which threads reach the disk.
+fn seeded() -> StdRng {
+    let seed = spline_harness::rounds::seed().expect("a seed");
+    println!("SPLINE_SEED={seed}");
+    StdRng::seed_from_u64(seed)
+}
+
+fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().expect("a runtime")
+}
+
+/// Waits for a condition. It looks often, because each of many thousand starts waits here.
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_micros(100)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+}

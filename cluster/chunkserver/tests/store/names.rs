@@ -1,0 +1,108 @@
+//! Moments that random runs seldom hit: just before a name of a slot ends, and damage in a slot.
+
+use crate::audit::parts;
+use crate::change::Change;
+use crate::replica::{GROUP, Replica, STALE};
+use crate::{alone, runtime, until};
+use bytes::Bytes;
+use spline_chunkserver::store::StoreError;
+use spline_raft::StateMachine;
+use spline_raft::wal::WalDone;
+use spline_types::limits::CHUNK_PART_BYTES as PART;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
+
+/// Runs a test on a replica whose first entry has written a part. Log, chunk and checkpoint name its slot.
+fn with_a_part(test: impl AsyncFnOnce(Replica)) {
+    let (_alone, dir) = (alone(), Replica::directory());
+    runtime().block_on(async {
+        let mut replica = Replica::open(dir.path()).await;
+        write(&mut replica, Change::write(0, PART, 1)).await;
+        replica.checkpoint().await.expect("is durable");
+        test(replica).await;
+    });
+}
+
+async fn write(replica: &mut Replica, change: Change) {
+    replica.log(&[change]).await;
+    replica.apply(replica.logged).await;
+}
+
+fn used(replica: &Replica) -> u64 {
+    replica.slabs().usage().used / u64::from(PART)
+}
+
+/// Returns a function that writes to the slot of the first entry, behind the back of the store.
+fn first_slot(replica: &Replica) -> impl Fn(u64, &[u8]) + use<> {
+    let slot = parts(&**replica.entries()[0].command.apart.get().expect("lies in a slot").1).slots[0];
+    let slab = replica.slabs().find(slot).expect("is there");
+    let (file, start) = (slab.open_again().expect("opens"), slab.data_at(slot));
+    move |at, bytes| file.write_all_at(bytes, start + at).expect("writes")
+}
+
+#[test]
+fn a_checkpoint_frees_no_slot_before_its_file_is_replaced() {
+    with_a_part(async |mut replica| {
+        replica.purge(1);
+        write(&mut replica, Change::write(0, PART, 2)).await;
+        std::fs::create_dir(replica.shared.dir.join("checkpoint.new")).expect("creates");
+        replica.checkpoint().await.expect_err("a directory is in the way of its last step");
+        replica.stop();
+    });
+}
+
+#[test]
+fn the_log_frees_no_slot_before_the_end_of_its_entry_is_durable() {
+    with_a_part(async |mut replica| {
+        write(&mut replica, Change::write(0, PART, 2)).await;
+        replica.checkpoint().await.expect("is durable");
+        replica.append(&[Change::write(0, PART, 3)], STALE).await;
+        // The log writes nothing while its thread is held in a callback.
+        let (tell, is_held) = tokio::sync::oneshot::channel();
+        let (hold, released) = std::sync::mpsc::channel::<()>();
+        let wait = move |_| {
+            tell.send(()).expect("is waited for");
+            released.recv().expect_err("nothing is sent");
+        };
+        replica.wal.save_vote(GROUP, Bytes::new(), WalDone::call(wait));
+        is_held.await.expect("is called");
+        replica.purge(1);
+        replica.truncate();
+        assert_eq!(used(&replica), 3, "a crash would bring the entries back");
+        drop(hold);
+        until("both slots to be free", async || used(&replica) == 1).await;
+        replica.stop();
+    });
+}
+
+#[test]
+fn a_flipped_bit_reaches_neither_a_guest_nor_a_follower() {
+    with_a_part(async |replica| {
+        first_slot(&replica)(5000, &[3]);
+        assert!(matches!(replica.read(0), Err(StoreError::Corrupt { .. })), "a guest gets damaged data");
+        let error = replica.wal.read(GROUP, 1..2, u64::MAX).err().map(|error| error.kind());
+        assert_eq!(error, Some(ErrorKind::InvalidData), "a follower gets damaged data");
+    });
+}
+
+#[test]
+fn an_interrupted_raft_snapshot_names_no_free_slot() {
+    with_a_part(async |mut replica| {
+        let dir = Replica::directory();
+        let mut leader = Replica::open(dir.path()).await;
+        for byte in 1..=3 {
+            write(&mut leader, Change::write(0, PART, byte)).await;
+        }
+        leader.checkpoint().await.expect("is durable");
+        let (_, mut source) = leader.machine.snapshot_source().expect("a source");
+        let mut sink = replica.machine.snapshot_sink().expect("a sink");
+        // The arriving chunk begins as a copy with the old slot. Then it and all others give that up.
+        for item in sink.begin(source.manifest().await.expect("lists")).await.expect("begins") {
+            sink.write(item, source.read(item).await.expect("reads")).await.expect("writes");
+        }
+        replica.purge(1);
+        write(&mut replica, Change::write(0, PART, 2)).await;
+        replica.checkpoint().await.expect("is durable");
+        replica.stop();
+    });
+}

@@ -1,0 +1,195 @@
+//! Power cuts: a run is recorded, and the product starts on what a cut may leave at many of its points.
+
+use crate::change::{Change, chunk, window, zeros};
+use crate::device::{Device, write_back};
+use crate::model::Model;
+use crate::replica::{COPYSET, Replica};
+use crate::server::{COPYSETS, Server, reboot};
+use crate::{alone, runtime, seeded, until};
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use spline_chunkserver::store::Patience;
+use spline_types::{CopysetId, Fault, Unavailable};
+use std::path::Path;
+use tokio::sync::mpsc;
+
+/// Each has a writer of its own.
+const CHUNKS: usize = 4;
+/// Changes of each writer in one run.
+const CHANGES: usize = 40;
+/// Steps of the model in one run.
+const STEPS: usize = 400;
+const CUTS_OF_A_RUN: usize = 50;
+/// Runs on one filesystem. The first write of a slot needs the journal of ext4, so new filesystems are a case of their own.
+const RUNS_OF_A_DISK: usize = 4;
+
+fn cuts() -> usize {
+    std::env::var("SPLINE_CUTS").map_or(150, |text| text.parse().expect("SPLINE_CUTS is a number"))
+}
+
+/// Tells where the power was cut if a check fails.
+struct Cut {
+    number: usize,
+    point: usize,
+}
+
+impl Drop for Cut {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("failed at cut={} point={}", self.number, self.point);
+        }
+    }
+}
+
+/// The content of a chunk after a change, and the points at which that was sent and acknowledged.
+struct Version {
+    content: Bytes,
+    sent: usize,
+    acknowledged: usize,
+}
+
+/// Each run begins on what a cut of the run before has left, so the power is also cut during recoveries.
+#[test]
+fn a_server_keeps_what_it_has_acknowledged() {
+    let (_alone, mut rng) = (alone(), seeded());
+    let (device, empty) = Device::new();
+    let create = |dir: &Path| runtime().block_on(async { Server::create(dir).await.stop().await });
+    let new = (device.run(empty, create).1.latest, vec![zeros(); CHUNKS]);
+    let (mut next, mut runs, mut number) = (new.clone(), 0, 0);
+    while number < cuts() {
+        let (image, contents) = if runs % RUNS_OF_A_DISK == 0 { new.clone() } else { next.clone() };
+        runs += 1;
+        // A run's choices must not depend on how long the recordings before it were.
+        let mut rng = StdRng::from_rng(&mut rng);
+        let (versions, mut recording) = device.run(image, |dir| {
+            let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+            threads.expect("a runtime").block_on(run(&device, dir, contents, &mut rng))
+        });
+        let points = recording.points(CUTS_OF_A_RUN.min(cuts() - number), &mut rng);
+        let goes_on = points[rng.random_range(0..points.len())];
+        for point in points {
+            number += 1;
+            let _cut = Cut { number, point };
+            let image = recording.cut(point, &mut rng);
+            let kept = (point == goes_on).then(|| image.clone());
+            let (found, _) = device.run(image, |dir| runtime().block_on(recover(dir, &versions, point)));
+            if let Some(image) = kept {
+                next = (image, found);
+            }
+        }
+    }
+    println!("cuts={number} runs={runs}");
+}
+
+fn copyset_of(chunk: usize) -> CopysetId {
+    COPYSETS[chunk % COPYSETS.len()]
+}
+
+/// Changes all chunks at once, while checkpoints are made and the log is purged. Returns the versions of each chunk.
+async fn run(device: &Device, dir: &Path, contents: Vec<Bytes>, rng: &mut StdRng) -> Vec<Vec<Version>> {
+    let server = Server::boot(dir).await;
+    let (ask, mut asked) = mpsc::unbounded_channel();
+    let write = async |number, mut content: Bytes, mut rng: StdRng, ask: mpsc::UnboundedSender<_>| {
+        let id = copyset_of(number);
+        let mut versions = vec![Version { content: content.clone(), sent: 0, acknowledged: 0 }];
+        for _ in 0..CHANGES {
+            let change = Change::random(number, &mut rng);
+            content = change.after(&content);
+            let sent = device.now();
+            until("a change to be logged", async || {
+                match server.copyset(id).execute(change.command(id), change.payload.clone()).await {
+                    Ok(_) => true,
+                    Err(Fault::Unavailable(Unavailable::Overloaded | Unavailable::NotLeader)) => false,
+                    Err(fault) => panic!("a change has failed: {fault}"),
+                }
+            })
+            .await;
+            versions.push(Version { acknowledged: device.now(), content: content.clone(), sent });
+            match rng.random_range(0..10) {
+                0 => ask.send(id).expect("is heard"),
+                1 | 2 => write_back(dir, &mut StdRng::from_rng(&mut rng)),
+                _ => {}
+            }
+        }
+        versions
+    };
+    let writers = join_all(
+        (0..)
+            .zip(contents)
+            .map(|(number, content)| write(number, content, StdRng::from_rng(rng), ask.clone())),
+    );
+    drop(ask);
+    let checkpoints = async {
+        while let Some(id) = asked.recv().await {
+            server.copyset(id).group().checkpoint().await.expect("makes a checkpoint");
+        }
+    };
+    let (versions, ()) = join(writers, checkpoints).await;
+    assert!(server.metrics.written_once.get() > 0, "no large write went to slots");
+    server.stop().await;
+    versions
+}
+
+/// Each chunk must have its last acknowledged change, and the one under way whole or not at all. Returns the contents.
+async fn recover(dir: &Path, versions: &[Vec<Version>], point: usize) -> Vec<Bytes> {
+    let server = Server::boot(dir).await;
+    let mut contents = Vec::new();
+    for (number, versions) in versions.iter().enumerate() {
+        let copyset = server.copyset(copyset_of(number));
+        let found = copyset.shared().store.read(chunk(number), window(), Patience::Blocking);
+        let found = Bytes::from(found.expect("a chunk reads"));
+        let least = versions.partition_point(|version| version.acknowledged <= point) - 1;
+        let most = versions.partition_point(|version| version.sent <= point) - 1;
+        let is_found = |version: &Version| version.content == found;
+        assert!(
+            versions[least..=most].iter().any(is_found),
+            "wrong data: chunk={number} version={:?} allowed={least}..={most}",
+            versions.iter().position(is_found)
+        );
+        contents.push(found);
+    }
+    server.stop().await;
+    contents
+}
+
+/// A lone server never truncates its log and gets no raft snapshot. The first replica of the model does both.
+#[test]
+fn a_follower_keeps_what_it_has_acknowledged() {
+    let (_alone, mut rng) = (alone(), seeded());
+    let (device, empty) = Device::new();
+    let new = device.run(empty, Replica::create).1.latest;
+    let (cuts, mut number) = (cuts().div_ceil(5), 0);
+    while number < cuts {
+        let mut rng = StdRng::from_rng(&mut rng);
+        let peers = [(); 2].map(|()| Replica::directory());
+        // Points, each with the last entry that was acknowledged by then, and the last one that had reached the slots.
+        let mut promises = vec![(0, 0, 0)];
+        let (history, mut recording) = device.run(new.clone(), |dir| {
+            runtime().block_on(async {
+                let mut model = Model::open([dir, peers[0].path(), peers[1].path()]).await;
+                for _ in 0..STEPS {
+                    model.step(&mut rng).await;
+                    promises.push((device.now(), model.replicas[0].logged, model.newest[0]));
+                    if rng.random_ratio(1, 5) {
+                        write_back(dir, &mut StdRng::from_rng(&mut rng));
+                    }
+                }
+                model.finish().await
+            })
+        });
+        for point in recording.points(CUTS_OF_A_RUN.min(cuts - number), &mut rng) {
+            number += 1;
+            let _cut = Cut { number, point };
+            let under_way = promises.partition_point(|(at, ..)| *at <= point);
+            let (_, promised, _) = promises[under_way - 1];
+            let newest = promises.get(under_way).map_or(history.last(), |(.., newest)| *newest);
+            device.run(recording.cut(point, &mut rng), |dir| {
+                reboot(dir, COPYSET);
+                runtime().block_on(history.recover(dir, promised, newest, &mut rng));
+            });
+        }
+    }
+    println!("cuts={number}");
+}

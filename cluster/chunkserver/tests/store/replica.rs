@@ -1,0 +1,184 @@
+//! A real log, store and state machine without raft. The test decides what is logged, applied, truncated and purged.
+
+use crate::audit::Audit;
+use crate::change::{Change, chunk, window};
+use crate::server::{open_disk, short_log};
+use crate::until;
+use bytes::Bytes;
+use prometheus_client::registry::Registry;
+use spline_chunkserver::annex::LargeWrites;
+use spline_chunkserver::command::{Command, decode_answer};
+use spline_chunkserver::state_machine::incoming::Arriving;
+use spline_chunkserver::state_machine::meta::Meta;
+use spline_chunkserver::state_machine::{CopysetMachine, Found, Shared};
+use spline_chunkserver::store::{Chunk, Patience, Slabs, StoreError};
+use spline_raft::wal::{Wal, WalDone, WalEntry};
+use spline_raft::{Checkpoint, CheckpointJob, GroupId, LogPosition, StateMachine, WalConfig};
+use spline_types::{CopysetId, Level};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tempfile::TempDir;
+
+pub(crate) const COPYSET: CopysetId = CopysetId::new(1);
+pub(crate) const GROUP: GroupId = GroupId(1);
+/// The header of an entry that is never committed, because its leader was replaced.
+pub(crate) const STALE: &[u8] = b"stale";
+
+/// Entries count from 1.
+pub(crate) struct Replica {
+    pub(crate) wal: Wal,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) machine: CopysetMachine,
+    /// The last committed entry that it has. Stale ones may follow.
+    pub(crate) logged: u64,
+    pub(crate) applied: u64,
+    /// Copies of chunks that share their slots, each with the last entry that it has.
+    pub(crate) kept: Vec<(u64, Arc<Chunk>)>,
+    /// A checkpoint that has begun.
+    job: Option<(u64, Box<dyn CheckpointJob>)>,
+}
+
+impl Replica {
+    pub(crate) fn create(dir: &Path) {
+        Meta::default().save(dir, COPYSET, Level::FIRST).expect("saves");
+    }
+
+    /// Makes the directory of a replica whose power is never cut. It lies in memory, where syncs take no time.
+    pub(crate) fn directory() -> TempDir {
+        let dir = tempfile::tempdir_in("/dev/shm").expect("tempdir");
+        Self::create(dir.path());
+        dir
+    }
+
+    pub(crate) async fn open(dir: &Path) -> Self {
+        // Without a cache, entries are read back from their slots.
+        let config = WalConfig { cache_bytes: 0, ..short_log() };
+        let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("the log opens");
+        let (disk, metrics) = open_disk(dir);
+        wal.attach(Arc::new(LargeWrites::new(&disk.slabs, &metrics))).expect("attaches");
+        let found = Found::load(&disk, COPYSET, dir).expect("loads");
+        disk.slabs.serve(true);
+        until("free slots", async || disk.slabs.usage().free > 0).await;
+        let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
+        let machine = CopysetMachine::new(Arc::clone(&shared));
+        let mut replica = Self { wal, shared, machine, logged: 0, applied: 0, kept: Vec::new(), job: None };
+        let committed = replica.entries().into_iter().rfind(|entry| entry.header != STALE);
+        replica.logged = committed.map_or(0, |entry| entry.index);
+        replica.follow_checkpoint();
+        replica.shared.replay_until.store(replica.last(), Ordering::Release);
+        replica
+    }
+
+    /// Goes on from the durable checkpoint. That of a raft snapshot may be ahead of the log.
+    pub(crate) fn follow_checkpoint(&mut self) {
+        self.applied = self.checkpointed();
+        if self.logged < self.applied {
+            self.logged = self.applied;
+            self.purge(self.applied);
+        }
+    }
+
+    pub(crate) fn slabs(&self) -> &Slabs {
+        &self.shared.store.disk().slabs
+    }
+
+    pub(crate) fn checkpointed(&self) -> u64 {
+        self.machine.checkpoint().position.map_or(0, |position| position.index)
+    }
+
+    fn last(&self) -> u64 {
+        self.wal.group(GROUP).map_or(0, |log| log.next.saturating_sub(1))
+    }
+
+    pub(crate) fn entries(&self) -> Vec<WalEntry> {
+        self.wal.read(GROUP, 0..u64::MAX, u64::MAX).expect("the log names only data that is there")
+    }
+
+    pub(crate) fn read(&self, number: usize) -> Result<Vec<u8>, StoreError> {
+        self.shared.store.read(chunk(number), window(), Patience::Blocking)
+    }
+
+    /// Logs committed changes, in place of stale ones.
+    pub(crate) async fn log(&mut self, changes: &[Change]) {
+        self.truncate();
+        self.append(changes, b"").await;
+        self.logged += changes.len() as u64;
+    }
+
+    pub(crate) async fn append(&self, changes: &[Change], header: &'static [u8]) {
+        if changes.is_empty() {
+            return;
+        }
+        let entry = |(index, change): (u64, &Change)| {
+            let command =
+                Command::Chunk(change.command(COPYSET)).encode(change.payload.clone(), Level::FIRST);
+            WalEntry { index, header: header.into(), command }
+        };
+        let (done, outcome) = WalDone::oneshot();
+        self.wal.append(GROUP, (self.last() + 1..).zip(changes).map(entry).collect(), done);
+        outcome.await.expect("answers").expect("is durable");
+    }
+
+    /// Removes stale entries. Like raft, it does not wait until that is durable.
+    pub(crate) fn truncate(&self) {
+        if self.last() > self.logged {
+            self.wal.truncate_after(GROUP, Some(self.logged), WalDone::Nobody);
+        }
+    }
+
+    pub(crate) fn purge(&self, upto: u64) {
+        self.wal.purge(GROUP, upto, Bytes::new());
+    }
+
+    pub(crate) async fn apply(&mut self, upto: u64) {
+        let entries = self.wal.read(GROUP, self.applied + 1..upto + 1, u64::MAX).expect("the log reads");
+        assert_eq!(entries.len() as u64, upto - self.applied, "the log lacks entries");
+        let batch = entries.into_iter().map(|entry| (position(entry.index), entry.command)).collect();
+        for answer in self.machine.apply(batch).await.expect("applies") {
+            assert_eq!(decode_answer(&answer), Ok(()));
+        }
+        self.applied = upto;
+    }
+
+    /// Begins a checkpoint, unless one has begun.
+    pub(crate) fn begin_checkpoint(&mut self) {
+        self.job.get_or_insert_with(|| (self.applied, self.machine.begin_checkpoint()));
+    }
+
+    /// Ends the checkpoint that has begun, or makes a whole one.
+    pub(crate) async fn checkpoint(&mut self) -> io::Result<()> {
+        self.begin_checkpoint();
+        let (index, job) = self.job.take().expect("has begun");
+        job.run(Checkpoint { position: Some(position(index)), membership: Bytes::new() }).await
+    }
+
+    /// Stops without a checkpoint, and checks the names of all slots.
+    pub(crate) fn stop(self) {
+        self.wal.close();
+        let mut audit = Audit::new(self.slabs());
+        for (_, bulk) in self.entries().iter().filter_map(|entry| entry.command.apart.get()) {
+            audit.entry(&**bulk);
+        }
+        let dir = &self.shared.dir;
+        let meta = Meta::load(dir, COPYSET).expect("loads");
+        audit.maps("the checkpoint", &meta.maps);
+        audit.maps("a chunk", &self.shared.store.unsynced().maps);
+        audit.maps("an arriving chunk", &Arriving::load(dir, COPYSET, meta.position).expect("loads").maps);
+        for (_, chunk) in &self.kept {
+            audit.maps("a kept map", &[(chunk.id(), chunk.capture().0)].into());
+        }
+    }
+
+    /// Starts again as after `kill -9`: the kernel still has all that was written.
+    pub(crate) async fn restart(self) -> Self {
+        let dir = self.shared.dir.clone();
+        self.stop();
+        Self::open(&dir).await
+    }
+}
+
+fn position(index: u64) -> LogPosition {
+    LogPosition { term: 1, node: 1, index }
+}

@@ -1,0 +1,148 @@
+//! A chunkserver without a network: raft, log, slabs and copysets. It is the only member of its copysets.
+//!
+//! It starts with the calls of `Chunkserver::start`. That function itself allows no log below 96 MiB and reads all of it,
+//! which is too slow for thousands of starts. A short log also recycles its segments within a run.
+
+use crate::audit::Audit;
+use crate::until;
+use bytes::Bytes;
+use prometheus_client::registry::Registry;
+use spline_chunkserver::annex::LargeWrites;
+use spline_chunkserver::copyset::{Copyset, ServerState, host_of, node_of};
+use spline_chunkserver::copysets::Copysets;
+use spline_chunkserver::metrics::Metrics;
+use spline_chunkserver::state_machine::meta::Meta;
+use spline_chunkserver::store::slabs::{Claim, Limits};
+use spline_chunkserver::store::{Disk, Slabs};
+use spline_raft::{Annex, Bulk, LogCommand, RaftConfig, RaftHost, WalConfig};
+use spline_types::{ChunkserverId, ClusterLevel, CopysetId, Level, ReplicaId};
+use spline_wire::Identity;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
+
+/// Two, because copysets share the log and the slabs, and take each other's slots.
+pub(crate) const COPYSETS: [CopysetId; 2] = [CopysetId::new(1), CopysetId::new(2)];
+const ID: ChunkserverId = ChunkserverId::new(1);
+
+pub(crate) fn short_log() -> WalConfig {
+    WalConfig { segment_bytes: 256 << 10, limit_bytes: 512 << 10, ..WalConfig::default() }
+}
+
+/// Opens the slabs of a data directory. There is little room, so that a free slot is soon used again.
+pub(crate) fn open_disk(dir: &Path) -> (Arc<Disk>, Arc<Metrics>) {
+    let metrics = Arc::new(Metrics::register(&mut Registry::default()));
+    let limits = Limits { spare_chunks: 1, capacity: 32 << 20, files: 8 };
+    let slabs = Slabs::open(&dir.join("pool"), limits, ClusterLevel::default(), Claim::default);
+    let damaged = metrics.checksum_errors.clone();
+    (Disk::new(slabs.expect("the slabs open"), 8, damaged, ClusterLevel::default()), metrics)
+}
+
+/// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can not change.
+pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
+    let meta = Meta::load(dir, copyset).expect("the checkpoint is whole");
+    Meta { boot: Bytes::from_static(b"earlier"), ..meta }.save(dir, copyset, Level::FIRST).expect("saves");
+}
+
+pub(crate) struct Server {
+    copysets: Copysets,
+    annex: Arc<Watched>,
+    pub(crate) metrics: Arc<Metrics>,
+}
+
+impl Server {
+    /// Makes the copysets in an empty directory.
+    pub(crate) async fn create(dir: &Path) -> Self {
+        std::fs::create_dir(dir.join("copysets")).expect("creates");
+        let server = Self::open(dir).await;
+        let replica = ReplicaId::new(ID, 0);
+        for id in COPYSETS {
+            let copyset = server.copysets.create(id, replica).await.expect("creates");
+            copyset.group().bootstrap(&[node_of(replica)]).await.expect("bootstraps");
+        }
+        server.serving().await
+    }
+
+    /// Starts as after a power cut.
+    pub(crate) async fn boot(dir: &Path) -> Self {
+        COPYSETS.into_iter().for_each(|id| reboot(&dir.join(format!("copysets/{id}")), id));
+        Self::open(dir).await.serving().await
+    }
+
+    async fn open(dir: &Path) -> Self {
+        let config = RaftConfig { wal: short_log(), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
+        let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
+        let (disk, metrics) = open_disk(dir);
+        let annex =
+            Arc::new(Watched { real: LargeWrites::new(&disk.slabs, &metrics), named: Mutex::default() });
+        host.attach(annex.clone()).expect("attaches");
+        let state = Arc::new(ServerState::new(host.clone(), Identity::default()));
+        let copysets = Copysets::new(host, disk, state, Arc::clone(&metrics), dir.join("copysets"), ID);
+        copysets.claim_slots().expect("claims");
+        // Also entries that are not applied again: a follower may still need them.
+        for bulk in annex.named() {
+            bulk.read().expect("the log names only data that is there");
+        }
+        copysets.start_found().await.expect("starts");
+        Self { copysets, annex, metrics }
+    }
+
+    /// Waits until the copysets would answer reads.
+    async fn serving(self) -> Self {
+        for copyset in COPYSETS.map(|id| self.copyset(id)) {
+            until("a leader", async || copyset.group().read_lease().await.is_ok()).await;
+        }
+        self
+    }
+
+    pub(crate) fn copyset(&self, id: CopysetId) -> Arc<Copyset> {
+        self.copysets.get(id).expect("the replica has started")
+    }
+
+    /// Stops without a checkpoint, and checks the names of all slots.
+    pub(crate) async fn stop(self) {
+        for (_, copyset) in self.copysets.all() {
+            copyset.group().shutdown().await;
+        }
+        let named = self.annex.named();
+        self.copysets.stop();
+        self.copysets.host().shutdown().await;
+        let mut audit = Audit::new(&self.copysets.disk().slabs);
+        named.iter().for_each(|bulk| audit.entry(&**bulk));
+        for (id, copyset) in self.copysets.all() {
+            let shared = copyset.shared();
+            audit.maps("a checkpoint", &Meta::load(&shared.dir, id).expect("loads").maps);
+            audit.maps("a chunk", &shared.store.unsynced().maps);
+        }
+        assert_eq!(self.metrics.checksum_errors.get(), 0, "blocks were taken for damaged");
+    }
+}
+
+/// The real annex, and what the log has claimed from it at the start. The host does not show its log.
+struct Watched {
+    real: LargeWrites,
+    /// Weak, because holding them would keep their slots from being used again.
+    named: Mutex<Vec<Weak<dyn Bulk>>>,
+}
+
+impl Watched {
+    fn named(&self) -> Vec<Arc<dyn Bulk>> {
+        self.named.lock().expect("test").iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl Annex for Watched {
+    fn bulk(&self, command: &LogCommand) -> Option<Range<usize>> {
+        self.real.bulk(command)
+    }
+
+    fn place(&self, parts: &[(&LogCommand, Range<usize>)]) -> Vec<Option<Arc<dyn Bulk>>> {
+        self.real.place(parts)
+    }
+
+    fn claim(&self, token: &[u8]) -> Arc<dyn Bulk> {
+        let bulk = self.real.claim(token);
+        self.named.lock().expect("test").push(Arc::downgrade(&bulk));
+        bulk
+    }
+}

@@ -1,0 +1,110 @@
+//! The first start on a directory of a released build, with the power cut after each write and flush.
+
+use crate::device::Device;
+use crate::server::open_disk;
+use crate::{PATIENCE, alone, runtime, seeded};
+use spline_chunkserver::identity::DataDir;
+use spline_chunkserver::state_machine::Found;
+use spline_chunkserver::store::{ChunkStore, Patience};
+use spline_chunkserver::{Config, takeover};
+use spline_harness::tool::Tool;
+use spline_types::limits::CHUNK_PART_BYTES as PART;
+use spline_types::{ChunkId, ChunkRange, CopysetId, Level};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use tokio::net::TcpListener;
+use tokio::process::Command;
+
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fault/released/8c08398.tar.gz");
+/// Two of its copysets are enough for a cut between copysets.
+const COPYSETS: [CopysetId; 2] = [CopysetId::new(1), CopysetId::new(5)];
+
+#[test]
+fn a_takeover_that_is_cut_at_any_point_loses_nothing() {
+    let (_alone, mut rng) = (alone(), seeded());
+    let (device, empty) = Device::new();
+    let (files, older) = device.run(empty, |dir| {
+        unpack(dir);
+        older_files(dir)
+    });
+    // That an undisturbed takeover has the right data is tested with the whole cluster of the archive.
+    let (expected, _) = device.run(older.latest.clone(), take_over_and_read);
+    assert!(!expected.is_empty());
+    let ((), mut recording) = device.run(older.latest, start_and_kill);
+    let mut ways_back = 0;
+    for point in 0..=recording.end() {
+        device.run(recording.cut(point, &mut rng), |dir| {
+            if !DataDir::open(dir).expect("opens").has_slabs() {
+                assert_eq!(older_files(dir), files, "the older build lacks its files: point={point}");
+                ways_back += 1;
+            }
+            assert!(take_over_and_read(dir) == expected, "wrong data: point={point}");
+        });
+    }
+    println!("cuts={} ways_back={ways_back}", recording.end() + 1);
+    assert!((1..recording.end()).contains(&ways_back), "cuts lie on both sides of the last step");
+}
+
+fn unpack(dir: &Path) {
+    // Without its address book the server calls no peers.
+    let parts = ["identity.json", "pool", "raft"].map(|part| format!("*chunkserver1/{part}"));
+    let copysets = COPYSETS.map(|id| format!("*chunkserver1/copysets/{id}"));
+    let tar = Tool::new("tar").args(["-xf", ARCHIVE, "--wildcards", "--transform=s,.*chunkserver1/,,"]);
+    tar.args(parts).args(copysets).within(dir).run().expect("unpacks");
+}
+
+/// Runs the real program until it calls its metadata server, which it does once it serves.
+fn start_and_kill(dir: &Path) {
+    runtime().block_on(async {
+        let mds = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        let config = Config {
+            data_dir: dir.to_owned(),
+            listen: "127.0.0.1:0".into(),
+            mds: vec![mds.local_addr().expect("is bound").to_string()],
+            log_segment: "32M".into(),
+            ..Config::default()
+        };
+        let file = tempfile::NamedTempFile::new().expect("tempfile");
+        fs::write(&file, toml::to_string(&config).expect("encodes")).expect("writes");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_spline-chunkserver"));
+        command.arg("--config").arg(file.path()).env("SPLINE_LOG", "off").kill_on_drop(true);
+        let mut server = command.spawn().expect("starts");
+        tokio::time::timeout(PATIENCE, mds.accept()).await.expect("it serves").expect("accepts");
+        server.kill().await.expect("ends");
+    });
+}
+
+/// The checkpoints and chunks of the older build, with their lengths.
+fn older_files(dir: &Path) -> BTreeMap<PathBuf, u64> {
+    let mut files = Vec::new();
+    for replica in COPYSETS.map(|id| dir.join(format!("copysets/{id}"))) {
+        files.push(replica.join("meta"));
+        files.extend(
+            fs::read_dir(replica.join("chunks")).expect("lists").map(|entry| entry.expect("entry").path()),
+        );
+    }
+    files.into_iter().map(|path| (path.clone(), path.metadata().expect("is there").len())).collect()
+}
+
+/// Does what a start does with the store, and returns all parts that have data.
+fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
+    if !DataDir::open(dir).expect("opens").has_slabs() {
+        takeover::take_over(dir, Level::FIRST).expect("takes over");
+    }
+    takeover::clean_up(dir).expect("cleans up");
+    let (disk, _) = open_disk(dir);
+    let mut parts = BTreeMap::new();
+    for id in COPYSETS {
+        let maps = Found::load(&disk, id, &dir.join(format!("copysets/{id}"))).expect("loads").meta.maps;
+        let store = ChunkStore::new(disk.clone(), id, &maps);
+        for (chunk, map) in maps {
+            for (part, _) in map.slots() {
+                let range = ChunkRange::new(part as u32 * PART, PART).expect("inside");
+                parts.insert((chunk, part), store.read(chunk, range, Patience::Blocking).expect("reads"));
+            }
+        }
+    }
+    disk.slabs.stop();
+    parts
+}
