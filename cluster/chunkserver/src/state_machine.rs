@@ -177,11 +177,20 @@ impl Shared {
         *self.durable.lock().expect("no panic under the lock") = without_maps;
     }
 
+    /// Replaces the checkpoint's file. After a crash of the machine, slots may be torn until the whole log was applied again. A
+    /// checkpoint before that names no boot, or the next process would take torn blocks for damaged.
+    fn save(&self, meta: &Meta, map_file: &mut MapFile) -> io::Result<()> {
+        let until = self.replay_until.load(Ordering::Acquire);
+        let is_mixed = self.replay == Merge::Mixed && meta.position.is_none_or(|at| at.index < until);
+        let meta = if is_mixed { &Meta { boot: Bytes::new(), ..meta.clone() } } else { meta };
+        meta.record(map_file, &self.dir, self.copyset, self.level())
+    }
+
     /// Makes a checkpoint durable, unless a snapshot has brought a newer one since. Blocks.
     fn record(&self, meta: &Meta) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
         if self.durable().position <= meta.position {
-            meta.record(&mut map_file, &self.dir, self.copyset, self.level())?;
+            self.save(meta, &mut map_file)?;
             self.set_durable(meta);
         }
         Ok(())
@@ -195,7 +204,7 @@ impl Shared {
         take: impl FnOnce() -> io::Result<BTreeMap<ChunkId, Arc<Chunk>>>,
     ) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
-        meta.record(&mut map_file, &self.dir, self.copyset, self.level())?;
+        self.save(meta, &mut map_file)?;
         self.set_durable(meta);
         self.store.replace(take()?);
         *self.ages() = Ages::since(index_of(meta.position));

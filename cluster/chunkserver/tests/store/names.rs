@@ -2,7 +2,8 @@
 
 use crate::audit::parts;
 use crate::change::Change;
-use crate::replica::{GROUP, Replica, STALE};
+use crate::replica::{COPYSET, GROUP, Replica, STALE};
+use crate::server::reboot;
 use crate::{alone, runtime, until};
 use bytes::Bytes;
 use spline_chunkserver::store::StoreError;
@@ -104,5 +105,26 @@ fn an_interrupted_raft_snapshot_names_no_free_slot() {
         write(&mut replica, Change::write(0, PART, 2)).await;
         replica.checkpoint().await.expect("is durable");
         replica.stop();
+    });
+}
+
+#[test]
+fn a_torn_block_is_no_damage_after_a_second_start_either() {
+    with_a_part(async |mut replica| {
+        let (write_slot, dir) = (first_slot(&replica), replica.shared.dir.clone());
+        replica.purge(1);
+        for change in [Change::write(PART, 1, 2), Change::write(0, 1024, 3), Change::write(2048, 1024, 4)] {
+            replica.log(&[change]).await;
+        }
+        replica.stop();
+        // Of the last entry, one sector has reached the slot before the power cut.
+        write_slot(2048, &[4; 512]);
+        reboot(&dir, COPYSET);
+        let mut replica = Replica::open(&dir).await;
+        replica.apply(2).await;
+        replica.checkpoint().await.expect("is durable");
+        let mut replica = replica.restart().await;
+        replica.apply(4).await;
+        assert_eq!(replica.read(0).expect("reads")[..4096], [3, 1, 4, 1].map(|byte| [byte; 1024]).concat());
     });
 }
