@@ -33,7 +33,7 @@ CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.
 # Where `make deb` puts the package.
 DEB_DIR ?= $${CARGO_TARGET_DIR:-target}/debian
 
-.PHONY: demo check test bench soak fuzz fuzz-tools fmt tools cargo build paths install uninstall deb
+.PHONY: demo check test bench soak broken fuzz fuzz-tools fmt tools cargo build paths install uninstall deb
 
 demo: cargo
 	$(CARGO) build --release --locked -p spline -p spline-nebd
@@ -56,6 +56,10 @@ soak: cargo tools
 	$(CARGO) build --release --workspace --bins --locked
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
+
+# Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks.
+broken: cargo tools
+	CARGO=$(CARGO) tests/broken-builds $(BREAKS)
 
 bench: cargo tools
 	$(CARGO) build --release --workspace --bins --locked
