@@ -235,6 +235,29 @@ impl Copysets {
         }
     }
 
+    /// Returns the replicas that are [`Standing::Unlogged`].
+    pub fn unlogged(&self) -> Vec<(CopysetId, ReplicaId)> {
+        self.unlogged.lock().expect("no panic under the lock").iter().copied().collect()
+    }
+
+    /// Deletes such a replica if another one has taken its place. Until then, deletes only its log, and only if that keeps the log of all
+    /// others from getting shorter.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn let_go(&self, id: CopysetId, replica: ReplicaId, is_replaced: bool) -> anyhow::Result<()> {
+        let group = GroupId(id.get());
+        if !(is_replaced || self.host.has_log(group) && self.host.is_overgrown()) {
+            return Ok(());
+        }
+        // With neither a log nor a position, it would look like a new replica at the next start.
+        if !is_replaced && will_wait(|| Meta::load(&self.path(id, replica), id))?.position.is_some() {
+            return Ok(self.host.remove_group(group).await?);
+        }
+        self.forget(id, replica.number()).await?;
+        will_wait(|| self.clear_leftovers(id, replica))
+    }
+
     fn places(&self) -> std::io::Result<Places> {
         will_wait(|| Places::read(&self.dir))
     }
@@ -322,6 +345,7 @@ impl Copysets {
         let removed = fs::remove_dir_all(&dir).and_then(|()| File::open(&self.dir)?.sync_all());
         removed.with_context(|| format!("could not remove path={}", dir.display()))?;
         self.disk.slabs.end_names(self.idle().remove(&(id, replica.number())).unwrap_or_default());
+        self.unlogged.lock().expect("no panic under the lock").remove(&(id, replica));
         let retired = self.retired.lock().expect("no panic under the lock").remove(&(id, replica));
         Ok(retired.map_or(Ok(()), |shared| shared.destroy())?)
     }

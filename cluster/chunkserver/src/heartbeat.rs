@@ -233,6 +233,15 @@ impl Heartbeat {
         for assignment in &orders.assignments {
             self.assign(memory, assignment).await;
         }
+        for (id, replica) in self.copysets.unlogged() {
+            // The metadata server names only reported replicas as removed.
+            memory.absent.entry(id).or_insert((replica, Standing::Lost));
+            if let Err(error) =
+                self.copysets.let_go(id, replica, orders.removed.contains(&(id, replica))).await
+            {
+                tracing::error!(copyset = %id, error = format!("{error:#}"), "could not delete a replica whose log is damaged");
+            }
+        }
         self.drop_forsaken(memory, &orders.operators);
         for operator in orders.operators {
             self.operate(memory, operator);

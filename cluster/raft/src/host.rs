@@ -419,6 +419,11 @@ impl RaftHost {
         }
     }
 
+    /// Whether the log can not grow, or is far longer than its limit.
+    pub fn is_overgrown(&self) -> bool {
+        self.0.wal.is_overgrown()
+    }
+
     /// Returns what the log needs of its disk. Other users of the disk must leave that much free.
     pub fn log_room(&self) -> LogRoom {
         self.0.wal.room()

@@ -197,8 +197,18 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     if is_running {
         damage(&lab.cluster, VICTIM, 3)?;
     }
+    // One case replaces it on its own chunkserver, the other elsewhere.
+    let mut newcomer = VICTIM;
+    if is_running {
+        newcomer = lab.cluster.add_chunkserver(None)?;
+        wait_until("the newcomer to serve", RECOVERY_LIMIT, || lab.cluster.metrics_page(newcomer).map(Some))?;
+    }
     (0..VICTIM).try_for_each(|server| lab.cluster.chunkservers[server].start())?;
-    lab.wait_until_victim_has(&block::fill(3, 1))?;
+    wait_until("a sound replica instead of the damaged one", RECOVERY_LIMIT, || {
+        ensure!(!lab.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
+        let places = [newcomer, VICTIM].map(|server| find(&lab.cluster, server, &block::fill(3, 1)));
+        Ok(places.into_iter().flatten().flatten().next())
+    })?;
     let said = lab.cluster.chunkservers[VICTIM].log()?;
     ensure!(said.contains("its log is damaged, it will be replaced"), "{said}");
     lab.cluster.spline(&["cluster", "status", "--wait", "1min"]).map(drop)
