@@ -19,7 +19,7 @@ use crate::store::map::Slot;
 use crate::store::threads::may_wait;
 use crate::store::waits::Waiting;
 use crate::store::{Chunk, ChunkStore, Disk, Maps, Merge, Patience, StoreError, Unsynced};
-use ages::Ages;
+use ages::{Ages, Newest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use incoming::{Arriving, Incoming};
@@ -120,6 +120,7 @@ impl Shared {
         let store = ChunkStore::new(disk, copyset, &std::mem::take(&mut durable.maps));
         let incoming = Mutex::new(Incoming::new(&store, arriving));
         let fence = RwLock::new(durable.fence.clone());
+        let ages = map_file.ages.iter().map(|(id, age)| (*id, [*age; _]));
         let is_same_boot = !durable.boot.is_empty() && durable.boot == boot_id();
         let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
         Self {
@@ -134,7 +135,7 @@ impl Shared {
             starved: AtomicBool::default(),
             stop: CancellationToken::new(),
             metrics,
-            ages: Mutex::new(Ages::since(index_of(durable.position))),
+            ages: Mutex::new(Ages::since(index_of(durable.position), ages)),
             durable: Mutex::new(durable),
             recording: Mutex::new(map_file),
             incoming,
@@ -179,18 +180,19 @@ impl Shared {
 
     /// Replaces the checkpoint's file. After a crash of the machine, slots may be torn until the whole log was applied again. A
     /// checkpoint before that names no boot, or the next process would take torn blocks for damaged.
-    fn save(&self, meta: &Meta, map_file: &mut MapFile) -> io::Result<()> {
+    fn save(&self, meta: &Meta, map_file: &mut MapFile, ages: &Newest) -> io::Result<()> {
         let until = self.replay_until.load(Ordering::Acquire);
         let is_mixed = self.replay == Merge::Mixed && meta.position.is_none_or(|at| at.index < until);
         let meta = if is_mixed { &Meta { boot: Bytes::new(), ..meta.clone() } } else { meta };
-        meta.record(map_file, &self.dir, self.copyset, self.level())
+        meta.record(map_file, ages, &self.dir, self.copyset, self.level())
     }
 
     /// Makes a checkpoint durable, unless a snapshot has brought a newer one since. Blocks.
     fn record(&self, meta: &Meta) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
         if self.durable().position <= meta.position {
-            self.save(meta, &mut map_file)?;
+            let ages = self.ages().newest(meta.maps.keys());
+            self.save(meta, &mut map_file, &ages)?;
             self.set_durable(meta);
         }
         Ok(())
@@ -201,13 +203,14 @@ impl Shared {
     fn replace(
         &self,
         meta: &Meta,
+        ages: &Ages,
         take: impl FnOnce() -> io::Result<BTreeMap<ChunkId, Arc<Chunk>>>,
     ) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
-        self.save(meta, &mut map_file)?;
+        self.save(meta, &mut map_file, &ages.newest(meta.maps.keys()))?;
         self.set_durable(meta);
         self.store.replace(take()?);
-        *self.ages() = Ages::since(index_of(meta.position));
+        *self.ages() = ages.clone();
         Ok(())
     }
 

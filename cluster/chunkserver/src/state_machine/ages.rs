@@ -1,4 +1,4 @@
-//! When each piece of a chunk was last changed, as an index of the log. In memory only.
+//! When each piece of a chunk was last changed, as an index of the log. Checkpoints keep the newest index of each chunk.
 //!
 //! Told by the state machine, asked by the snapshot. Pure. Equal checksums do not prove that a replica has a piece already: a
 //! block that ends with its own crc32c, as ext4's extent blocks do, has the same checksum whatever it contains. The log's indexes
@@ -14,9 +14,13 @@ const PIECE_BYTES: u32 = PIECE_BLOCKS * CHUNK_BLOCK_BYTES;
 /// For each piece of a chunk, an index after which no entry has changed it.
 pub type Changed = [u64; PIECES as usize];
 
-/// The ages of a replica's pieces: 256 bytes for each chunk that was changed since the start.
+/// For each chunk, an index after which no entry has changed it.
+pub type Newest = BTreeMap<ChunkId, u64>;
+
+/// The ages of a replica's pieces: 256 bytes for each chunk.
+#[derive(Clone)]
 pub struct Ages {
-    /// What entries up to here have changed is not known.
+    /// Chunks that are not listed were not changed after this entry.
     since: u64,
     /// Entries up to here are applied completely.
     pub applied: u64,
@@ -24,9 +28,14 @@ pub struct Ages {
 }
 
 impl Ages {
-    /// The ages of a state that comes from a checkpoint at this index.
-    pub fn since(index: u64) -> Self {
-        Self { since: index, applied: index, chunks: BTreeMap::new() }
+    /// The ages of a state that comes from a checkpoint or a snapshot at this index, as far as they are `known`.
+    pub fn since(index: u64, known: impl Iterator<Item = (ChunkId, Changed)>) -> Self {
+        Self { since: index, applied: index, chunks: known.collect() }
+    }
+
+    /// Returns what a checkpoint keeps of these chunks.
+    pub fn newest<'a>(&self, chunks: impl Iterator<Item = &'a ChunkId>) -> Newest {
+        chunks.map(|id| (*id, self.of(*id).into_iter().fold(0, u64::max))).collect()
     }
 
     /// Notes that the entry `index` changes a range.

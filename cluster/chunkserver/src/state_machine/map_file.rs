@@ -7,9 +7,11 @@
 //! maps to a file with the next number. On average that doubles the cost of the changes.
 //!
 //! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset u32 | file number u64 | changed
-//! chunks as in the checkpoint | count u32, (volume u64, index u32)* of removed chunks | crc32c u32 from the magic on. Zeros fill
-//! it up to a multiple of 4096 bytes, so that no sector is written twice.
+//! chunks as in the checkpoint | count u32, (volume u64, index u32)* of removed chunks | count u32, (volume u64, index u32, log
+//! index u64)* of chunks whose [age](super::ages) has changed | crc32c u32 from the magic on. Zeros fill it
+//! up to a multiple of 4096 bytes, so that no sector is written twice.
 
+use super::ages::Newest;
 use super::meta::{checked, put_chunk, put_count, put_maps, take_chunk, take_count, take_maps};
 use crate::store::Maps;
 use crate::store::checksum::crc32c;
@@ -48,6 +50,8 @@ pub struct MapFile {
     first_bytes: u64,
     /// What all records say together. The chunks share these maps until they change them.
     pub maps: Maps,
+    /// When the chunks were last changed.
+    pub ages: Newest,
 }
 
 impl MapFile {
@@ -67,18 +71,25 @@ impl MapFile {
         Ok(file)
     }
 
-    /// Makes `maps` durable, and returns what a checkpoint must name for them. What earlier ones name stays valid. May be called
+    /// Makes `maps` and `ages` durable, and returns what a checkpoint must name for them. What earlier ones name stays valid. May be called
     /// again after an error. Blocks.
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub fn store(&mut self, maps: &Maps, dir: &Path, copyset: CopysetId, level: Level) -> io::Result<Prefix> {
-        if *maps != self.maps {
+    pub fn store(
+        &mut self,
+        maps: &Maps,
+        ages: &Newest,
+        dir: &Path,
+        copyset: CopysetId,
+        level: Level,
+    ) -> io::Result<Prefix> {
+        if *maps != self.maps || *ages != self.ages {
             let Prefix { number, bytes } = self.prefix;
             let is_new = bytes == 0 || bytes >= REPLACED_FROM.max(2 * self.first_bytes);
             let (number, at, before) =
-                if is_new { (number + 1, 0, &Maps::new()) } else { (number, bytes, &self.maps) };
-            let record = encode(before, maps, copyset, number, level);
+                if is_new { (number + 1, 0, &Self::default()) } else { (number, bytes, &*self) };
+            let record = encode(before, maps, ages, copyset, number, level);
             let file =
                 File::options().write(true).create(is_new).truncate(is_new).open(dir.join(name(number)))?;
             file.write_all_at(&record, at)?;
@@ -90,6 +101,7 @@ impl MapFile {
             self.prefix = Prefix { number, bytes: at + record.len() as u64 };
         }
         self.maps.clone_from(maps);
+        self.ages.clone_from(ages);
         Ok(self.prefix)
     }
 
@@ -122,7 +134,12 @@ impl MapFile {
             }
             self.maps.extend(take_maps(&mut body)?);
             for _ in 0..take_count(&mut body, 12)? {
-                self.maps.remove(&take_chunk(&mut body)?);
+                let id = take_chunk(&mut body)?;
+                self.maps.remove(&id);
+                self.ages.remove(&id);
+            }
+            for _ in 0..take_count(&mut body, 20)? {
+                self.ages.insert(take_chunk(&mut body)?, body.get_u64_le());
             }
             let filled = (4 + length).next_multiple_of(RECORD_STEP);
             rest = rest.get(filled..).ok_or("too short")?;
@@ -139,16 +156,29 @@ fn name(number: u64) -> String {
 }
 
 /// Returns the record that turns `before` into `after`.
-fn encode(before: &Maps, after: &Maps, copyset: CopysetId, number: u64, level: Level) -> Vec<u8> {
+fn encode(
+    before: &MapFile,
+    after: &Maps,
+    ages: &Newest,
+    copyset: CopysetId,
+    number: u64,
+    level: Level,
+) -> Vec<u8> {
     let mut body = MAGIC.to_vec();
     body.put_u32_le(VERSIONS.at(level));
     body.put_u32_le(copyset.get());
     body.put_u64_le(number);
-    let changed = after.iter().filter(|(id, map)| before.get(id) != Some(map));
+    let changed = after.iter().filter(|(id, map)| before.maps.get(id) != Some(map));
     put_maps(&mut body, &changed.map(|(id, map)| (*id, Arc::clone(map))).collect());
-    let removed: Vec<_> = before.keys().filter(|id| !after.contains_key(id)).collect();
+    let removed: Vec<_> = before.maps.keys().filter(|id| !after.contains_key(id)).collect();
     put_count(&mut body, removed.len());
     removed.into_iter().for_each(|id| put_chunk(&mut body, *id));
+    let aged: Vec<_> = ages.iter().filter(|(id, age)| before.ages.get(id) != Some(age)).collect();
+    put_count(&mut body, aged.len());
+    for (id, age) in aged {
+        put_chunk(&mut body, *id);
+        body.put_u64_le(*age);
+    }
     body.put_u32_le(crc32c(&body));
     let mut record = Vec::new();
     put_count(&mut record, body.len());
@@ -178,14 +208,18 @@ mod tests {
             let dir = tempfile::tempdir()?;
             let (dir, mut file) = (dir.path(), MapFile::default());
             let mut maps: Maps = (0..at_rest).map(|index| chunk(index, index)).collect();
-            let mut last = file.store(&maps, dir, COPYSET, Level::FIRST)?;
-            assert_eq!(file.store(&maps, dir, COPYSET, Level::FIRST)?, last, "nothing has changed");
+            let mut last = file.store(&maps, &Newest::new(), dir, COPYSET, Level::FIRST)?;
+            assert_eq!(
+                file.store(&maps, &Newest::new(), dir, COPYSET, Level::FIRST)?,
+                last,
+                "nothing has changed"
+            );
             let mut written = 0;
             for round in 1..30 {
                 let before = maps.clone();
                 maps.extend([chunk(0, 9000 + round)]);
                 maps.pop_last();
-                let next = file.store(&maps, dir, COPYSET, Level::FIRST)?;
+                let next = file.store(&maps, &Newest::new(), dir, COPYSET, Level::FIRST)?;
                 assert_eq!(MapFile::load(dir, COPYSET, last)?.maps, before);
                 file.remove_others(dir)?;
                 file = MapFile::load(dir, COPYSET, next)?;
@@ -201,15 +235,18 @@ mod tests {
 
     #[test]
     fn golden_record_and_its_damage() {
-        let record = encode(&Maps::from([chunk(7, 1)]), &Maps::new(), COPYSET, 3, Level::FIRST);
-        let golden = b"\x30\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0";
-        assert_eq!(record, [&golden[..], &crc32c(&golden[4..]).to_le_bytes(), &[0; 4044]].concat());
+        let before = MapFile { maps: Maps::from([chunk(7, 1)]), ..MapFile::default() };
+        let record =
+            encode(&before, &Maps::new(), &Newest::from([(chunk(8, 1).0, 9)]), COPYSET, 3, Level::FIRST);
+        let golden = b"\x48\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0\
+            \x01\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0";
+        assert_eq!(record, [&golden[..], &crc32c(&golden[4..]).to_le_bytes(), &[0; 4020]].concat());
         let read = |bytes: &[u8], number| {
             MapFile { prefix: Prefix { number, bytes: 4096 }, ..MapFile::default() }.decode(bytes, COPYSET)
         };
         assert_eq!(read(&record, 3), Ok(()));
         assert!(read(&record, 4).is_err() && read(&record[..4095], 3).is_err());
-        for at in 0..52 {
+        for at in 0..76 {
             let mut bad = record.clone();
             bad[at] ^= 8;
             assert!(read(&bad, 3).is_err_and(|why| at != 12 || why.contains("version=9")), "byte {at}");

@@ -19,6 +19,7 @@
 //!
 //! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::takeover`] reads them.
 
+use super::ages::Newest;
 use super::map_file::{MapFile, Prefix};
 use crate::fence::{FenceTable, Mark};
 use crate::store::Maps;
@@ -204,11 +205,12 @@ impl Meta {
     pub fn record(
         &self,
         map_file: &mut MapFile,
+        ages: &Newest,
         dir: &Path,
         copyset: CopysetId,
         level: Level,
     ) -> io::Result<()> {
-        let Prefix { number, bytes } = map_file.store(&self.maps, dir, copyset, level)?;
+        let Prefix { number, bytes } = map_file.store(&self.maps, ages, dir, copyset, level)?;
         let section = [number, bytes].map(u64::to_le_bytes).concat();
         replace_file(dir, FILE_NAME, &self.encode_with((MAP_FILE, &section), copyset, level))?;
         if let Err(error) = map_file.remove_others(dir) {
@@ -469,7 +471,9 @@ mod tests {
         meta().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves");
         Meta::default().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves again");
         assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), Meta::default());
-        meta().record(&mut MapFile::default(), dir.path(), CopysetId::new(5), Level::FIRST).expect("records");
+        meta()
+            .record(&mut MapFile::default(), &Newest::new(), dir.path(), CopysetId::new(5), Level::FIRST)
+            .expect("records");
         assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), meta());
         let bytes = fs::read(dir.path().join(FILE_NAME)).expect("reads");
         let golden = b"\x04\0\0\0\x10\0\0\0\x01\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0";

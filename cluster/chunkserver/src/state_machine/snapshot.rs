@@ -17,7 +17,7 @@
 //! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum u32)* | data of the blocks.
 //! Blocks that are not there are not sent.
 
-use super::ages::Changed;
+use super::ages::{Ages, Changed};
 use super::incoming::Incoming;
 use super::index_of;
 use super::meta::{
@@ -58,8 +58,8 @@ struct Entry {
     pieces: u32,
     /// The digests of the pieces; 0 if the sender does not tell them.
     digests: [u32; PIECES as usize],
-    /// `u64::MAX` if the sender does not tell it.
-    changed: Changed,
+    /// `None` if the sender does not tell it. The digests alone must then decide, or its copies might never end.
+    changed: Option<Changed>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -75,7 +75,9 @@ impl Entry {
         let here = chunk.summary()?.pieces;
         let is_wrong = |piece: &usize| {
             self.digests[*piece] != here[*piece]
-                || ((self.pieces >> piece) & 1 == 1 && self.changed[*piece] > index)
+                || ((self.pieces >> piece) & 1 == 1
+                    && (self.digests[*piece] == 0
+                        || self.changed.is_some_and(|changed| changed[*piece] > index)))
         };
         Ok((0..PIECES as usize).filter(is_wrong).fold(0, |bits, piece| bits | 1 << piece))
     }
@@ -105,7 +107,9 @@ impl Manifest {
             entry.present().for_each(|piece| out.put_u32_le(entry.digests[piece as usize]));
         }
         for entry in &self.chunks {
-            entry.present().for_each(|piece| out.put_u64_le(entry.changed[piece as usize]));
+            entry.present().for_each(|piece| {
+                out.put_u64_le(entry.changed.map_or(u64::MAX, |changed| changed[piece as usize]))
+            });
         }
         let crc = crc32c(&out);
         out.put_u32_le(crc);
@@ -140,7 +144,7 @@ impl Manifest {
                     digest,
                     pieces: body.get_u32_le(),
                     digests: [0; PIECES as usize],
-                    changed: [u64::MAX; PIECES as usize],
+                    changed: None,
                 })
             })
             .collect::<Result<Vec<Entry>, String>>()?;
@@ -154,7 +158,8 @@ impl Manifest {
         if !body.is_empty() {
             for entry in &mut chunks {
                 for piece in entry.present() {
-                    entry.changed[piece as usize] = body.try_get_u64_le().map_err(short)?;
+                    entry.changed.get_or_insert_default()[piece as usize] =
+                        body.try_get_u64_le().map_err(short)?;
                 }
             }
         }
@@ -219,7 +224,7 @@ fn list(shared: &Shared, index: u64) -> io::Result<Vec<Entry>> {
         let Summary { digest, pieces: digests } = chunk.summary().map_err(io::Error::from)?;
         let pieces = digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
         // The receiver gets later changes from the log.
-        let changed = shared.ages().of(id).map(|changed| changed.min(index));
+        let changed = Some(shared.ages().of(id).map(|changed| changed.min(index)));
         if pieces != 0 {
             chunks.push(Entry { id, digest, pieces, digests, changed });
         }
@@ -261,6 +266,8 @@ pub struct Staged {
     pub position: Option<LogPosition>,
     /// The fence at that position.
     pub fence: FenceTable,
+    /// When its pieces were last changed.
+    pub ages: Ages,
     /// The number of its transfer.
     transfer: u64,
 }
@@ -276,7 +283,7 @@ impl Staged {
         let maps = incoming.persist(&shared.store)?;
         let Checkpoint { position, membership } = checkpoint.clone();
         let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
-        shared.replace(&meta, || incoming.take(&shared.dir))
+        shared.replace(&meta, &self.ages, || incoming.take(&shared.dir))
     }
 }
 
@@ -329,10 +336,14 @@ impl SnapshotSink for Sink {
             if let Some(id) = gathering.partial.keys().next() {
                 return Err(invalid(format!("snapshot ended before it was received completely: chunk={id}")));
             }
-            let Gathering { manifest: Manifest { position, fence, .. }, transfer, .. } = gathering;
+            let Gathering { manifest: Manifest { position, fence, chunks }, transfer, .. } = gathering;
+            let ages = Ages::since(
+                index_of(position),
+                chunks.iter().filter_map(|entry| Some((entry.id, entry.changed?))),
+            );
             self.shared.incoming().check(transfer)?;
             *self.staged.lock().expect("no panic under the lock") =
-                Some(Staged { position, fence, transfer });
+                Some(Staged { position, fence, ages, transfer });
             Ok(())
         }))
     }
@@ -385,7 +396,7 @@ fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u3
     // Whatever stays here counts as up to date in the next transfer.
     let cleared = *wrong.as_ref().unwrap_or(&u32::MAX);
     for piece in (0..PIECES).filter(|piece| (cleared >> piece) & 1 == 1) {
-        chunk.clear_blocks(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
+        chunk.give_up(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
     }
     Ok(wrong? & entry.pieces)
 }

@@ -541,3 +541,17 @@ async fn a_checkpoint_that_has_room_shortens_the_log_however_long_it_takes() {
     drop(checkpointing);
     assert!(!disk.shortens_log());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sender_that_was_restarted_or_copied_still_knows_what_is_unchanged() {
+    for is_copied in [false, true] {
+        let dirs = [0; 3].map(|_| tempfile::tempdir().expect("tempdir"));
+        let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
+        let mut third = Replica::open(dirs[2].path());
+        assert_eq!(copy(&from, &mut third, usize::MAX).await, 3);
+        third.machine.installed(from.machine.checkpoint()).await.expect("installs");
+        drop((from, third));
+        let from = Replica::open(dirs[if is_copied { 2 } else { 0 }].path());
+        assert_eq!(copy(&from, &mut to, usize::MAX).await, 2, "is_copied={is_copied}");
+    }
+}

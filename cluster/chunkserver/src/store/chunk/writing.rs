@@ -158,6 +158,18 @@ impl Chunk {
         state.doubtful.retain(|block| !blocks.contains(block));
     }
 
+    /// Removes whole parts of a chunk that no file names, so that their slots need not wait for a checkpoint.
+    pub fn give_up(&self, blocks: Range<u32>) {
+        let mut state = self.exclusive();
+        state.summary = None;
+        for part in parts_of(&blocks) {
+            if state.map.blocks(part) != 0 {
+                state.sums.forget_part(part);
+                self.slabs.end_names(Arc::make_mut(&mut state.map).clear(part, u16::MAX));
+            }
+        }
+    }
+
     /// Writes blocks that [`Chunk::export`] returned on another replica, in their order.
     ///
     /// # Errors
