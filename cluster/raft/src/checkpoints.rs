@@ -69,6 +69,21 @@ fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
     }
 }
 
+/// Purges what a checkpoint covers and is beyond the group's limit, even if a slow follower still takes it.
+fn cut_to_limit(host: &HostState, member: &Member) {
+    let beyond = member.log.purge_to_keep(host.checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS));
+    let covered = member.raft.borrow_watched().snapshot.map(|id| id.index);
+    if let Some(index) = beyond.min(covered) {
+        ask_to_purge(member, index);
+        member.receivers.give_up(index);
+    }
+}
+
+fn ask_to_purge(member: &Member, index: u64) {
+    // A replica that has stopped purges nothing.
+    poke(member, async { drop(member.replica.purge(index).await) });
+}
+
 /// Starts the checkpoints that are due and may run now. Returns true if the log waits for any.
 pub(crate) fn start_checkpoints(
     host: &Arc<HostState>,
@@ -78,14 +93,12 @@ pub(crate) fn start_checkpoints(
     let pinning: HashMap<_, _> = host.wal.pinning().into_iter().collect();
     let at_once = if host.wal.spare() { CHECKPOINTS_AT_ONCE } else { HURRIED_CHECKPOINTS };
     for member in members {
+        cut_to_limit(host, member);
         let purge = match due(host, member, pinning.get(&member.id).copied()) {
             Due::Nothing => continue,
             Due::Purge(index) => {
                 // A leader purges only what its followers have, so it may have to be asked again.
-                let purge = async {
-                    let _ = member.replica.purge(index).await;
-                };
-                poke(member, purge);
+                ask_to_purge(member, index);
                 continue;
             }
             Due::Checkpoint(purge) => purge,

@@ -130,7 +130,7 @@ impl Group {
         let metrics = &self.member.metrics;
         metrics.proposals.inc();
         let begun = Instant::now();
-        if self.member.receivers.pace().await {
+        if self.member.receivers.pace(command.bytes()).await {
             metrics.proposals_paced.inc();
         }
         let renewals = self.member.renewals.load(Ordering::Acquire);

@@ -137,6 +137,14 @@ impl NetStreamAppend<TypeConfig> for Client {
             let link = self.peer.link_within(AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = self.peers.metrics.clone();
             let answers = stream::run(self.to, self.acks.clone(), link, metrics, input);
+            // openraft purges nothing that a running stream still needs, however slow its peer is.
+            let receivers = self.receivers.clone();
+            let answers = futures_util::StreamExt::map(answers, move |answer| match answer {
+                Ok(Ok(Some(has))) if receivers.is_outrun(has.index) => {
+                    Err(unreachable("peer lags too far behind, it needs a snapshot"))
+                }
+                answer => answer,
+            });
             let answers: BoxStream<'s, _> = Box::pin(answers);
             Ok(answers)
         })

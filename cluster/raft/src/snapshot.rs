@@ -97,6 +97,7 @@ pub(crate) async fn send(
         }
         taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
+    sending.all_sent();
     while let Some(reply) = on_the_way.next().await {
         written(Some(reply))?;
     }

@@ -7,7 +7,7 @@
 //! smaller. If it is not, the group's proposals are paced by the transfer, so that the next one is.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,10 +18,12 @@ use crate::command::NodeId;
 
 /// Between transfers, a receiver is forgotten if it takes no entry for this long. That is enough for a restart.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
-/// Items that are sent for each paced proposal. Most proposals change one item, so the next snapshot is half as large.
-const ITEMS_PER_PROPOSAL: u64 = 2;
+/// Items that are sent for each one that paced proposals change. The next snapshot is then half as large.
+const SENT_PER_CHANGED: u64 = 2;
+/// A proposal is taken to change one item, and one more for each so many of its bytes.
+const ITEM_BYTES: usize = 512 << 10;
 /// Longest wait of a paced proposal, well below the time that clients give one attempt.
-const PACE_LIMIT: Duration = Duration::from_millis(250);
+const PACE_LIMIT: Duration = Duration::from_secs(1);
 
 /// The receivers of one group.
 #[derive(Default)]
@@ -30,6 +32,10 @@ pub(crate) struct Receivers {
     /// Transfers that pace proposals now.
     pacing: AtomicUsize,
     turn: Notify,
+    /// Items to send before the next paced proposal.
+    owed: AtomicU64,
+    /// The log is too long to wait for a replica that lacks this entry.
+    given_up: AtomicU64,
 }
 
 struct Receiver {
@@ -48,7 +54,7 @@ pub(super) struct Sending<'a> {
     receivers: &'a Receivers,
     node: NodeId,
     items: usize,
-    sent: u64,
+
     is_pacing: bool,
 }
 
@@ -64,7 +70,7 @@ impl Receivers {
         });
         receiver.has = index;
         receiver.transfers += 1;
-        Sending { receivers: self, node, items: 0, sent: 0, is_pacing: false }
+        Sending { receivers: self, node, items: 0, is_pacing: false }
     }
 
     /// Returns the last entry that no receiver needs; `None` if there is no receiver. `lagging` returns the last entry that a
@@ -84,12 +90,23 @@ impl Receivers {
         all.values().map(|receiver| receiver.has).min()
     }
 
+    /// Notes that entries up to `index` must be purged, whoever still needs them.
+    pub(crate) fn give_up(&self, index: u64) {
+        self.given_up.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// Whether a replica whose last entry is `has` needs such entries.
+    pub(crate) fn is_outrun(&self, has: u64) -> bool {
+        has < self.given_up.load(Ordering::Relaxed)
+    }
+
     /// Waits for the turn of a proposal if a transfer paces them. Returns whether one does.
-    pub(crate) async fn pace(&self) -> bool {
+    pub(crate) async fn pace(&self, bytes: usize) -> bool {
         let is_paced = self.pacing.load(Ordering::Relaxed) > 0;
         if is_paced {
             // Clients must not depend on a transfer that is stuck.
             let _ = tokio::time::timeout(PACE_LIMIT, self.turn.notified()).await;
+            self.owed.fetch_max(SENT_PER_CHANGED * (1 + bytes / ITEM_BYTES) as u64, Ordering::Relaxed);
         }
         is_paced
     }
@@ -111,9 +128,23 @@ impl Sending<'_> {
 
     /// Notes that an item was sent.
     pub(super) fn sent(&mut self) {
-        self.sent += 1;
-        if self.is_pacing && self.sent.is_multiple_of(ITEMS_PER_PROPOSAL) {
+        let pay = |owed: u64| Some(owed.saturating_sub(1));
+        if self.is_pacing
+            && self
+                .receivers
+                .owed
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay)
+                .is_ok_and(|owed| owed <= 1)
+        {
             self.receivers.turn.notify_one();
+        }
+    }
+
+    /// Notes that no more items follow. Proposals need not wait while the receiver installs them.
+    pub(super) fn all_sent(&mut self) {
+        if std::mem::take(&mut self.is_pacing) {
+            self.receivers.pacing.fetch_sub(1, Ordering::Relaxed);
+            self.receivers.turn.notify_waiters();
         }
     }
 
@@ -131,10 +162,7 @@ impl Drop for Sending<'_> {
             receiver.transfers -= 1;
             receiver.moved = Instant::now();
         }
-        if self.is_pacing {
-            self.receivers.pacing.fetch_sub(1, Ordering::Relaxed);
-            self.receivers.turn.notify_waiters();
-        }
+        self.all_sent();
     }
 }
 
@@ -164,9 +192,9 @@ mod tests {
             let mut sending = receivers.begin(NODE, 1);
             assert_eq!(sending.needs(items), is_paced, "items={items}");
             (0..items).for_each(|_| sending.sent());
-            assert_eq!(receivers.pace().await, is_paced, "items={items}");
+            assert_eq!(receivers.pace(0).await, is_paced, "items={items}");
             sending.installed();
-            assert!(!receivers.pace().await);
+            assert!(!receivers.pace(0).await);
         }
     }
 }
