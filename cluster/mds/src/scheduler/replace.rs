@@ -69,7 +69,11 @@ pub fn replacements(view: &View, limits: Limits, room: usize) -> Vec<Operator> {
             })
             // Prefer chunkservers that all others can reach: maybe the leader can not reach the others either. A chunkserver that is cut
             // off itself reports that it misses all others, but even more report that they miss it.
-            .min_by_key(|(id, server)| (server.missed_by, load.get(id).copied().unwrap_or(0), **id))
+            .min_by_key(|(id, server)| {
+                // A copy that has to be repeated needs up to twice the space.
+                let is_tight = !has_room(id, server.free.saturating_sub(copyset.bytes));
+                (server.missed_by, is_tight, load.get(id).copied().unwrap_or(0), **id)
+            })
             .map(|(id, _)| *id);
         if let Some(add) = newcomer {
             *load.entry(add).or_insert(0) += 1;

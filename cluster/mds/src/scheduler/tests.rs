@@ -207,4 +207,8 @@ fn a_newcomer_gets_only_copysets_that_fit_together() {
     view.copysets[1].replacing =
         Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
     assert_eq!(plan(&view, LIMITS), [replace(4, 4, 3)]);
+    view.servers.insert(id(5), server("c", ServerState::Up, 0));
+    view.servers.insert(id(6), ServerView { free: 120, ..server("c", ServerState::Up, 0) });
+    view.copysets = vec![CopysetView { bytes: 60, ..copyset(1, &[1, 2, 3], Some(1)) }];
+    assert_eq!(plan(&view, LIMITS), [replace(1, 6, 3)], "room for a second copy comes first");
 }
