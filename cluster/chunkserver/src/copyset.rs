@@ -217,15 +217,22 @@ impl Copyset {
 
     async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
         self.check_epoch(&command)?;
-        let _room = if command.op == ChunkOp::Discard { None } else { self.reserve(&command)? };
+        let _room = if command.op == ChunkOp::Discard { None } else { self.reserve(&command).await? };
         self.propose(Command::Chunk(command), payload).await.map(|()| Outcome::Done)
     }
 
     /// Reserves space for the parts of the chunk that the command writes for the first time; `None` if there are none.
     /// This happens before the command is logged, because every replica must carry out a logged entry.
-    fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
+    async fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
         let store = &self.shared.store;
-        let missing = store.missing(command.chunk, command.range);
+        let ChunkCommand { chunk, range, .. } = *command;
+        let missing = match store.missing(chunk, range, Patience::Inline) {
+            Err(StoreError::WouldBlock) => {
+                self.blocking(move |shared| shared.store.missing(chunk, range, Patience::Blocking)).await
+            }
+            missing => missing,
+        };
+        let missing = missing.map_err(fault_of_store)?;
         if missing == 0 {
             return Ok(None);
         }
@@ -280,32 +287,31 @@ impl Copyset {
     }
 
     async fn read_here(&self, command: ChunkCommand) -> Result<Outcome, StoreError> {
-        if command.range.length() > INLINE_READ_BYTES {
+        if command.op == ChunkOp::Status || command.range.length() > INLINE_READ_BYTES {
             return self.read_blocking(command).await;
         }
-        match may_wait(|| self.read_once(&command, Patience::Inline)) {
+        match may_wait(|| self.shared.store.read(command.chunk, command.range, Patience::Inline)) {
             Err(StoreError::WouldBlock) => self.read_blocking(command).await,
-            outcome => outcome,
-        }
-    }
-
-    fn read_once(&self, command: &ChunkCommand, patience: Patience) -> Result<Outcome, StoreError> {
-        let ChunkCommand { chunk, range, .. } = *command;
-        let store = &self.shared.store;
-        match command.op {
-            ChunkOp::Status => Ok(Outcome::Extents(store.extents(chunk, range))),
-            _ => store.read(chunk, range, patience).map(|data| Outcome::Data(data.into())),
+            read => read.map(|data| Outcome::Data(data.into())),
         }
     }
 
     async fn read_blocking(&self, command: ChunkCommand) -> Result<Outcome, StoreError> {
-        let shared = Arc::clone(&self.shared);
         let ChunkCommand { chunk, range, op, .. } = command;
-        let work = move || match op {
+        let work = move |shared: &Shared| match op {
             ChunkOp::Status => Ok(Outcome::Extents(shared.store.extents(chunk, range))),
             _ => shared.store.read(chunk, range, Patience::Blocking).map(|data| Outcome::Data(data.into())),
         };
-        let joined = tokio::task::spawn_blocking(work).await;
+        self.blocking(work).await
+    }
+
+    /// Runs work that may wait for the disk on another thread, because all requests of a connection share this task.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Shared) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let shared = Arc::clone(&self.shared);
+        let joined = tokio::task::spawn_blocking(move || work(&shared)).await;
         joined.unwrap_or_else(|error| Err(StoreError::Io(std::io::Error::other(error))))
     }
 

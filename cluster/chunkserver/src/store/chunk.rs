@@ -246,9 +246,12 @@ impl Chunk {
     }
 
     /// Returns how many more slots a write of this range needs.
-    pub fn missing(&self, range: ChunkRange) -> usize {
-        let state = self.shared();
-        parts_of(&blocks_of(range)).filter(|part| state.map.blocks(*part) == 0).count()
+    ///
+    /// # Errors
+    /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
+    pub fn missing(&self, range: ChunkRange, patience: Patience) -> Result<usize, StoreError> {
+        let state = self.shared_within(patience)?;
+        Ok(parts_of(&blocks_of(range)).filter(|part| state.map.blocks(*part) == 0).count())
     }
 
     /// Returns the map as it is now, for a checkpoint that begins, and whether the checkpoint must write the checksums.
@@ -460,12 +463,24 @@ impl Chunk {
         patience: Patience,
     ) -> Result<RwLockReadGuard<'_, State>, StoreError> {
         loop {
-            let state = self.shared();
+            let state = self.shared_within(patience)?;
             if state.sums.has(&parts_of(blocks)) {
                 return Ok(state);
             }
             drop(state);
-            self.load_sums(&mut self.exclusive(), blocks, patience)?;
+            let mut state = match patience {
+                Patience::Inline => self.state.try_write().map_err(|_| StoreError::WouldBlock)?,
+                Patience::Blocking => self.exclusive(),
+            };
+            self.load_sums(&mut state, blocks, patience)?;
+        }
+    }
+
+    /// A writer may hold the lock while it waits for the disk.
+    fn shared_within(&self, patience: Patience) -> Result<RwLockReadGuard<'_, State>, StoreError> {
+        match patience {
+            Patience::Inline => self.state.try_read().map_err(|_| StoreError::WouldBlock),
+            Patience::Blocking => Ok(self.shared()),
         }
     }
 

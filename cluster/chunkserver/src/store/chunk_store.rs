@@ -131,9 +131,12 @@ impl ChunkStore {
     }
 
     /// Returns how many slots a write of this range needs beyond those that the chunk has.
-    pub fn missing(&self, id: ChunkId, range: ChunkRange) -> usize {
+    ///
+    /// # Errors
+    /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
+    pub fn missing(&self, id: ChunkId, range: ChunkRange, patience: Patience) -> Result<usize, StoreError> {
         let chunk = self.shared().get(&id).cloned();
-        chunk.unwrap_or_else(|| self.chunk(id, Arc::default())).missing(range)
+        chunk.unwrap_or_else(|| self.chunk(id, Arc::default())).missing(range, patience)
     }
 
     /// Reads a range.
