@@ -57,10 +57,10 @@ pub struct Config {
     /// How often a leader sends heartbeats to its followers, milliseconds.
     #[serde(deserialize_with = "duration::in_millis")]
     pub raft_heartbeat_ms: u64,
-    /// Shortest silence after which a follower stands for election, milliseconds.
+    /// How long a candidate waits before it stands again, milliseconds.
     #[serde(deserialize_with = "duration::in_millis")]
     pub election_min_ms: u64,
-    /// Longest such silence, and the leader's lease, milliseconds. Must be the same on all chunkservers of a
+    /// Silence after which a leader is replaced, milliseconds. Must be the same on all chunkservers of a
     /// cluster; the first one that registers sets it for good.
     #[serde(deserialize_with = "duration::in_millis")]
     pub election_max_ms: u64,
