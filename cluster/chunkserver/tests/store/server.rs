@@ -40,8 +40,12 @@ pub(crate) fn open_disk(dir: &Path) -> (Arc<Disk>, Arc<Metrics>) {
 
 /// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can not change.
 pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
-    let meta = Meta::load(dir, copyset).expect("the checkpoint is whole");
-    Meta { boot: Bytes::from_static(b"earlier"), ..meta }.save(dir, copyset, Level::FIRST).expect("saves");
+    let (meta, mut map_file) = Meta::open(dir, copyset).expect("the checkpoint is whole");
+    let mut meta = Meta { boot: Bytes::from_static(b"earlier"), ..meta };
+    // With the same maps, the map file stays as the cut has left it.
+    meta.maps.extend(map_file.maps.clone());
+    let ages = map_file.ages.clone();
+    meta.record(&mut map_file, &ages, dir, copyset, Level::FIRST).expect("saves");
 }
 
 pub(crate) struct Server {
