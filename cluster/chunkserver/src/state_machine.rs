@@ -62,6 +62,8 @@ impl Found {
     pub fn load(disk: &Disk, copyset: CopysetId, dir: &Path) -> io::Result<Self> {
         let (mut meta, mut map_file) = Meta::open(dir, copyset)?;
         let mut arriving = Arriving::load(dir, copyset, meta.position)?;
+        // The process before may have died between a rename and its sync. Older files must not come back once their slots are used again.
+        std::fs::File::open(dir)?.sync_all()?;
         let maps = meta.maps.values_mut().chain(map_file.maps.values_mut()).chain(arriving.maps.values_mut());
         maps.for_each(|map| disk.slabs.claim(Arc::make_mut(map)));
         meta.maps.extend(map_file.maps.clone());
