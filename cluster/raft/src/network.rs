@@ -190,7 +190,11 @@ impl NetSnapshot<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let send = async {
-            let link = self.peer.link_within(SNAPSHOT_AWAY_LIMIT).await.map_err(unreachable)?;
+            let Ok(link) = self.peer.link().await else {
+                self.peer.link_within(SNAPSHOT_AWAY_LIMIT).await.map_err(unreachable)?;
+                // The log after this snapshot may have been purged meanwhile. The next attempt has the newest one.
+                return Err(unreachable("peer was away"));
+            };
             let metrics = &self.peers.metrics;
             let sent =
                 snapshot::send(self.to, &link, vote, snapshot, &self.throttle, &self.receivers, metrics)

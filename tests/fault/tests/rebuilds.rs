@@ -118,7 +118,9 @@ fn write(client: &mut Connection, offset: u64, data: &[u8]) -> anyhow::Result<()
 fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
     let mut lab = Lab::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
     // Several checkpoints during the copy, but less than the leader keeps, however fast the machine is.
-    lab.cluster.spline(&["cluster", "upgrade"])?;
+    wait_until("a level with limits", RECOVERY_LIMIT, || {
+        lab.cluster.spline(&["cluster", "upgrade"]).map(Some)
+    })?;
     lab.cluster.spline(&["volume", "set", "disk", "iops=300"])?;
     let newcomer = lab.rebuild_under_writes(16, 16 << 10)?;
     assert_eq!(lab.cluster.metric(newcomer, RECEIVED)?, 16.0);
