@@ -11,6 +11,8 @@ use std::fmt::Write;
 
 /// Replicas, chunkservers and OSDs.
 const REPLICAS: usize = 3;
+/// A new log fills its files with zeros until it has about this size, and then reuses them. That is no cost of a write.
+const GROWN_LOG_BYTES: u64 = 1280 << 20;
 
 /// The workloads, which are those that replication makes expensive.
 pub const WORKLOADS: [Workload; 5] = [
@@ -61,7 +63,13 @@ impl Side {
         let fill = Workload { name: "fill", rw: "write", block_bytes: 4 << 20, depth: 4 };
         match self {
             Self::Ceph { config, .. } => fio::fill_image(config, "bench", &fill, span),
-            Self::Ours { export, .. } => fio::fill(&export.uri(), &fill, span),
+            Self::Ours { export, .. } => {
+                let logged = Workload { block_bytes: 32 << 10, depth: 32, ..fill };
+                for done in (0..GROWN_LOG_BYTES).step_by(span as usize) {
+                    fio::fill(&export.uri(), &logged, span.min(GROWN_LOG_BYTES - done))?;
+                }
+                fio::fill(&export.uri(), &fill, span)
+            }
         }
     }
 
