@@ -85,6 +85,15 @@ impl Bays {
         cluster.wait_until_led()
     }
 
+    /// Gives the small disk room if the majority will need it without chunkserver `number`. A replica that has been away may need room
+    /// to catch up, and its copyset would rightly wait for that.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn keep_majority_without(&self, cluster: &Cluster, number: usize) -> anyhow::Result<()> {
+        if self.data_dir(cluster, number).is_symlink() { Ok(()) } else { self.small.free() }
+    }
+
     /// Gives a chunkserver an empty disk, and waits until its peers have filled it.
     ///
     /// # Errors
@@ -96,9 +105,8 @@ impl Bays {
         let before = cluster.status()?.server(number).context("server")?.id;
         cluster.chunkservers[number].kill9()?;
         let dir = self.data_dir(cluster, number);
-        if dir.is_symlink() {
-            self.small.free()?;
-        }
+        // Either this is the small disk, or the majority needs that.
+        self.small.free()?;
         let dir = dir.canonicalize()?;
         fs::remove_dir_all(&dir)?;
         fs::create_dir(&dir)?;

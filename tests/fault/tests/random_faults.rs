@@ -195,6 +195,7 @@ impl Stage {
                 // Wait until the last chunkserver has returned, because two missing ones leave no majority.
                 self.cluster().wait_until_led()?;
                 self.cluster().chunkservers[number].kill9()?;
+                self.bays.keep_majority_without(cluster_of(&mut self.rig), number)?;
                 self.away = Some((number, None));
             }
             Step::MistakeChunkserver(number, mistake) => {
