@@ -241,7 +241,7 @@ impl Copysets {
     }
 
     /// Deletes such a replica if another one has taken its place. Until then, deletes only its log, and only if that keeps the log of all
-    /// others from getting shorter.
+    /// others from getting shorter. A replica that never made a checkpoint is nothing without its log, and is then deleted too.
     ///
     /// # Errors
     /// If the disk fails.
