@@ -68,6 +68,19 @@ pub struct GroupStatus {
     pub learners: Vec<NodeId>,
     /// Whether this membership is committed. An uncommitted change may still be undone.
     pub is_settled: bool,
+    /// Whether a change of voters is half done. `voters` are then the old and the new ones; [`Group::change_members`] ends that.
+    pub is_joint: bool,
+}
+
+/// What a leader knows of another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The member.
+    pub node: NodeId,
+    /// Index of the last entry that it has acknowledged to this leader. `None` while it awaits a snapshot, or has not answered.
+    pub matched: Option<u64>,
+    /// Time since it last accepted a message of this leader.
+    pub heard: Option<Duration>,
 }
 
 /// A handle to one replica; clones share it.
@@ -254,7 +267,31 @@ impl Group {
             voters: raft.membership_config.voter_ids().map(NodeId).collect(),
             learners: raft.membership_config.membership().learner_ids().map(NodeId).collect(),
             is_settled: raft.membership_config.log_id() <= &raft.last_applied,
+            is_joint: raft.membership_config.membership().get_joint_config().len() > 1,
         }
+    }
+
+    /// How far the other members are. Empty unless this replica leads.
+    pub fn progress(&self) -> Vec<Progress> {
+        let raft = self.member.raft.borrow_watched();
+        let others = raft.replication.iter().flatten().filter(|(node, _)| **node != self.member.node.0);
+        others
+            .map(|(node, has)| Progress {
+                node: NodeId(*node),
+                matched: has.map(|id| id.index),
+                heard: self.member.acks.since(NodeId(*node), raft.vote.leader_id),
+            })
+            .collect()
+    }
+
+    /// Adds a member without a vote. Does not wait until it has caught up.
+    ///
+    /// # Errors
+    /// `Refused` if this replica does not lead, or another change is under way.
+    pub async fn add_learner(&self, node: NodeId) -> Result<(), RaftError> {
+        self.member.has_grown.store(true, Ordering::Release);
+        self.renew_for_change().await?;
+        self.member.replica.change(ChangeMembers::AddNodes([(node.0, EmptyNode::new())].into())).await
     }
 
     /// Whether this replica leads, or has recently heard from a leader.
@@ -287,7 +324,7 @@ impl Group {
         if voters.is_empty() {
             return Err(RaftError::Refused("a group can not lose its last member".to_owned()));
         }
-        if voters != now.voters.iter().map(|node| node.0).collect() {
+        if now.is_joint || voters != now.voters.iter().map(|node| node.0).collect() {
             self.renew_for_change().await?;
             self.member.replica.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
         }

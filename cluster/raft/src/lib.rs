@@ -39,7 +39,7 @@ mod types;
 pub use annex::{Annex, Apart, Bulk};
 pub use command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 pub use error::{ProposeError, RaftError};
-pub use group::{Group, GroupStatus, ReadLease, Role};
+pub use group::{Group, GroupStatus, Progress, ReadLease, Role};
 pub use host::{RaftConfig, RaftHost};
 pub use network::peers::Address;
 pub use state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};

@@ -65,6 +65,11 @@ impl Acks {
         self.heard().get(&peer).is_some_and(|heard| heard.leader == leader && heard.sent > since)
     }
 
+    /// Time since `peer` last accepted a message of `leader`.
+    pub(crate) fn since(&self, peer: NodeId, leader: LeaderId) -> Option<std::time::Duration> {
+        self.heard().get(&peer).filter(|heard| heard.leader == leader).map(|heard| heard.sent.elapsed())
+    }
+
     /// The latest moment at which every one of `configs` (two while the membership changes) had a majority that
     /// accepts `leader`, which is `me`. `None` if there was no such moment, or if `me` is no longer in any
     /// config: such a leader hands over without telling this record. `now` is when a node last heard itself.
