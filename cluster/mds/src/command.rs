@@ -14,6 +14,8 @@ use spline_types::{
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
+    // Metadata servers form a group with common settings. Replicas move for several reasons. Metadata is recovered from chunkservers.
+    (5, Level::MANAGED),
     // Volumes have limits.
     (4, Level::NAMED),
     // Members of copysets are replicas. A chunkserver can be declared lost, and name the store that it replaces. The metadata can be
@@ -34,6 +36,12 @@ pub enum Command {
     Found {
         /// Random text.
         cluster: String,
+    },
+    /// Writes the metadata of a new cluster in the formats of this level. Not before version 5. Returns `Done`.
+    FoundAt {
+        /// The level of the founding build.
+        #[serde(with = "id")]
+        level: Level,
     },
     /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
     RaiseLevel {
@@ -317,7 +325,7 @@ impl Command {
     /// A short name for logs and metric labels.
     pub const fn name(&self) -> &'static str {
         match self {
-            Self::Found { .. } => "found",
+            Self::Found { .. } | Self::FoundAt { .. } => "found",
             Self::RaiseLevel { .. } => "raise_level",
             Self::Restore { .. } => "restore",
             Self::CreateVolume { .. } => "create_volume",

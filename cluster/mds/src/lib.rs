@@ -267,6 +267,7 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
 async fn found(ledger: &Ledger) -> anyhow::Result<()> {
     if ledger.peek(|state| state.cluster().is_empty()) {
         let cluster = format!("{:032x}", rand::random::<u128>());
+        ledger.propose(Command::FoundAt { level: Level::newest() }).await?;
         ledger.propose(Command::Found { cluster }).await?;
     }
     let (level, oldest) = (ledger.peek(MetaState::level), Level::oldest());

@@ -65,8 +65,8 @@ impl Machine {
     /// If they can not be read, or have a level that this build does not know.
     pub fn load(store: Arc<Store>, metrics: ApplyMetrics) -> io::Result<Self> {
         let loaded = store.load()?;
-        loaded.state.level().is_known().map_err(io::Error::other)?;
-        let level = ClusterLevel::new(loaded.state.level());
+        loaded.state.format_level().is_known().map_err(io::Error::other)?;
+        let level = ClusterLevel::new(loaded.state.format_level());
         let state = SharedState(Arc::new(RwLock::new(loaded.state)), Arc::default());
         state.is_at(loaded.applied);
         Ok(Self { state, store, applied: loaded.applied, checkpoint: loaded.checkpoint, metrics, level })
@@ -120,7 +120,7 @@ impl StateMachine for Machine {
         if let Some(last) = newer {
             let (rows, level): (Vec<_>, _) = self.state.write(|state| {
                 let changed = state.take_changed();
-                (changed.into_iter().map(|key| (key, state.row(key))).collect(), state.level())
+                (changed.into_iter().map(|key| (key, state.row(key))).collect(), state.format_level())
             });
             // A newer build raised the level and ended before it had written the tables.
             level.is_known().map_err(io::Error::other)?;
@@ -155,7 +155,7 @@ impl StateMachine for Machine {
             store.load()
         })
         .await?;
-        self.level.raise(loaded.state.level());
+        self.level.raise(loaded.state.format_level());
         self.state.write(|state| *state = loaded.state);
         self.applied = loaded.applied;
         self.state.is_at(self.applied);

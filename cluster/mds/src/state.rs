@@ -50,6 +50,11 @@ impl MetaState {
                 }
                 Ok(Answer::Done)
             }
+            Command::FoundAt { level } => {
+                self.counters.founded_at = *level;
+                self.changed.insert(Key::Counters);
+                Ok(Answer::Done)
+            }
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Restore { now_ms } => {
                 self.restore(*now_ms);
@@ -94,6 +99,28 @@ impl MetaState {
     /// The cluster's level.
     pub fn level(&self) -> Level {
         self.counters.level
+    }
+
+    /// The level in whose formats the metadata is written. A new cluster starts at the oldest level, so that older gateways and
+    /// chunkservers can join. But it has no older metadata server to go back to, so its metadata need not wait for an upgrade.
+    pub fn format_level(&self) -> Level {
+        self.counters.level.max(self.counters.founded_at)
+    }
+
+    /// Refuses `what`, such as "draining", while the metadata must stay readable for a build that does not know it.
+    ///
+    /// # Errors
+    /// `Precondition`, with the remedy.
+    pub fn require_managed(&self, what: &str) -> Result<(), Refusal> {
+        match self.format_level() >= Level::MANAGED {
+            true => Ok(()),
+            false => Err(Refusal::precondition(format!(
+                "{what} needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster upgrade`, \
+                 then try again: level={} needed={}",
+                self.level(),
+                Level::MANAGED
+            ))),
+        }
     }
 
     /// Open volumes whose gateways do not know `level`, or have not told their level.

@@ -17,6 +17,8 @@ use std::path::Path;
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed rows are written in the format of the
 /// cluster's level.
 const FORMATS: Versions = Versions::new(&[
+    // The counters contain the metadata servers and their settings.
+    (5, Level::MANAGED),
     // The row of a volume may contain limits.
     (4, Level::NAMED),
     // The row of a copyset contains replicas instead of chunkservers, and the highest replica number that was assigned. The counters
@@ -221,7 +223,7 @@ impl Store {
             write.delete_table(DELETIONS)?;
             write.delete_table(CHUNKSERVERS)?;
             write.delete_table(COPYSETS)?;
-            put_format(&write, state.level())?;
+            put_format(&write, state.format_level())?;
             put(&write, &rows)?;
             put_applied(&write, applied)
         };

@@ -43,7 +43,7 @@ const fn right(call: &'static str, role: Role, does: &'static str) -> Right {
 }
 
 /// All calls.
-pub const RIGHTS: [Right; 22] = [
+pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Volumes/List", Role::Reader, "list volumes"),
     right("spline.mds.v1.Volumes/Get", Role::Reader, "look at a volume"),
     right("spline.mds.v1.Volumes/Create", Role::Admin, "create a volume"),

@@ -1,6 +1,6 @@
 //! The cluster's level, which decides in which version each format is written.
 //!
-//! A build knows two levels: its own and the previous one. It reads the formats of both, and writes those of the cluster's level. An
+//! A build knows its own level and older ones. It reads the formats of all, and writes those of the cluster's level. An
 //! operator raises the cluster's level once every process knows the next one. Until then, each process can return to the previous build.
 //!
 //! Used by all code that writes a format for other processes or for later builds. Must never know: what a format looks like.
@@ -18,8 +18,10 @@ impl Level {
     pub const FIRST: Self = Self(0);
     /// Every process identifies itself.
     pub const NAMED: Self = Self(1);
+    /// There may be several metadata servers, and replicas move for other reasons than a loss.
+    pub const MANAGED: Self = Self(2);
     /// This build's own.
-    const OWN: Self = Self::NAMED;
+    const OWN: Self = Self::MANAGED;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {
@@ -38,7 +40,7 @@ impl Level {
 
     /// The oldest level that this build knows. Data of older levels is read, and written again in this one.
     pub fn oldest() -> Self {
-        Self(Self::newest().0 - 1)
+        Self(u32::from(is_next_build()))
     }
 
     /// Checks that this build is new enough for a cluster of this level.

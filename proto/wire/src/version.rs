@@ -23,6 +23,8 @@ pub enum Version {
     /// The first frame in each direction is a greeting, which identifies both sides. Raft messages name the replica that they are for.
     /// Gateways may still use version 1.
     V2 = 2,
+    /// The frames of version 2. It belongs to a level that only changes the metadata.
+    V3 = 3,
 }
 
 /// The version that belongs to a level.

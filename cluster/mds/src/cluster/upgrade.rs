@@ -16,7 +16,7 @@ use std::time::Instant;
 const NAMED_MAX: usize = 8;
 
 impl Cluster {
-    /// Raises the level by one, if this build knows a newer one. Returns the old and the new level. With `force`, ignores gateways that
+    /// Raises the level to the newest that this build knows. Returns the old and the new level. With `force`, ignores gateways that
     /// have not closed their volumes but whose leases have expired.
     ///
     /// # Errors
@@ -27,7 +27,7 @@ impl Cluster {
             return Ok((level, level));
         }
         self.context.is_newest()?;
-        let next = Level::new(level.get() + 1);
+        let next = Level::newest();
         let now = Instant::now();
         self.context.ledger.peek(|state| may_follow(state, &self.context.topology(), next, now))?;
         if force {

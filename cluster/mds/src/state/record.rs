@@ -35,6 +35,9 @@ pub struct Counters {
     /// The cluster's level.
     #[serde(default, with = "id", skip_serializing_if = "is_first")]
     pub level: Level,
+    /// The level of the build that founded the cluster, from format 5 on. See [`super::MetaState::format_level`].
+    #[serde(default, with = "id", skip_serializing_if = "is_first")]
+    pub founded_at: Level,
 }
 
 fn is_first(level: &Level) -> bool {
