@@ -178,6 +178,18 @@ fn limits_are_written_since_version_4() {
 }
 
 #[test]
+fn the_founding_level_is_written_since_version_5() {
+    let command = Command::FoundAt { level: Level::MANAGED };
+    let text = r#"{"v":5,"command":{"found_at":{"level":2}}}"#;
+    assert_eq!(String::from_utf8_lossy(&command.encode(Level::MANAGED)), text);
+    assert_eq!(Command::decode(text.as_bytes()), Ok(command.clone()));
+    // As the first command of a cluster, it is written before the level that it sets applies.
+    let first = r#"{"v":3,"command":{"found_at":{"level":2}}}"#;
+    assert_eq!(String::from_utf8_lossy(&command.encode(Level::FIRST)), first);
+    assert_eq!(Command::decode(first.as_bytes()), Ok(command));
+}
+
+#[test]
 fn commands_of_version_1_are_read() {
     let text = r#"{"v":1,"command":{"open_session":{"volume":7,"epoch":2,"gateway":"host1","now_ms":5}}}"#;
     let open = Command::OpenSession {

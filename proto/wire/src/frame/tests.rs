@@ -4,7 +4,7 @@ use super::*;
 use crate::version::Version;
 use proptest::prelude::*;
 
-const NEWEST: u16 = Version::V2 as u16;
+const NEWEST: u16 = Version::V3 as u16;
 
 fn parts(frame: &Frame) -> ([u8; HEADER_BYTES], Bytes) {
     (frame.header(NEWEST).expect("within limits"), frame.meta.clone())
@@ -18,7 +18,7 @@ fn golden_bytes() {
         meta: Bytes::from_static(b"meta"),
         payload: vec![Bytes::from_static(b"1234"), Bytes::from_static(b"56789")],
     };
-    let (header, _) = parts(&frame);
+    let header = frame.header(Version::V2 as u16).expect("within limits");
     #[rustfmt::skip]
     let golden = [
         b'S', b'P', b'L', b'F', 2, 0, 1, 0,
@@ -68,7 +68,7 @@ fn lengths_have_limits_both_ways() {
     assert!(refused(16, META_BYTES_MAX + 1).contains("meta is longer"));
     assert!(refused(20, u32::MAX).contains("payload is longer"));
     assert!(refused(0, 7).contains("magic: value=0x7"));
-    assert!(refused(4, 0x0009_0002).contains("unknown kind: value=0x9"));
+    assert!(refused(4, 0x0009_0003).contains("unknown kind: value=0x9"));
     assert!(refused(4, 0x0001_0009).contains("version"));
 }
 
