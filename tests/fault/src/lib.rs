@@ -6,10 +6,12 @@
 //! requests in flight), [`guest`] (the same with virtqueues), [`large`] (large writes and discards), [`tenure`] (until when a gateway may
 //! answer), [`room`] (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica serve all reads),
 //! [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks), [`bays`] (swaps, replaces and fills disks).
+//! [`spread`] (writes that need new segments) → [`clients`] (of a cluster whose servers change).
 
 pub mod bays;
 pub mod block;
 pub mod broken;
+pub mod clients;
 pub mod disk;
 pub mod failover;
 pub mod guest;
@@ -17,5 +19,6 @@ pub mod history;
 pub mod large;
 pub mod room;
 pub mod schedule;
+pub mod spread;
 pub mod tenure;
 pub mod workload;

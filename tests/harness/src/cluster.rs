@@ -1,4 +1,7 @@
-//! A cluster of real processes on loopback: one metadata server, three chunkservers, a gateway, and a nebd per export.
+//! A cluster of real processes on loopback: one metadata server, three chunkservers, a gateway, and a nebd per export. It can get more
+//! chunkservers, and more [`metadata`] servers.
+
+pub mod metadata;
 
 use crate::export::Export;
 use crate::process::Process;
@@ -24,13 +27,14 @@ pub const START_LIMIT: Duration = Duration::from_secs(60);
 /// The running processes. Dropping it kills them. If the test has panicked, it also prints their logs.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The metadata server.
+    /// The first metadata server. See [`Cluster::metadata_server`] for the others.
     pub mds: Process,
+    more_mds: Vec<Process>,
     /// The chunkservers, zones z1 to z3.
     pub chunkservers: Vec<Process>,
     /// The gateway.
     pub gateway: Process,
-    mds_address: SocketAddr,
+    seats: metadata::Seats,
     gateway_admin: SocketAddr,
     chunkserver_addresses: Vec<SocketAddr>,
     metrics_addresses: Vec<SocketAddr>,
@@ -64,6 +68,16 @@ pub struct Shape {
     pub wired: bool,
     /// The first chunkserver advertises an address where nobody listens.
     pub astray: bool,
+    /// Chunkservers report, and count as down, after the default times instead of shorter ones.
+    pub default_times: bool,
+    /// Number of metadata servers; `None`: one. The others join when everything else runs.
+    pub metadata_servers: Option<usize>,
+    /// Metadata servers are reached through proxies, see [`Cluster::cut_off`].
+    pub partitioned: bool,
+    /// Number of chunkservers, at most three; `None`: three.
+    pub chunkservers: Option<usize>,
+    /// Directory with the binaries of another build, with which servers and gateway start.
+    pub build: Option<PathBuf>,
 }
 
 impl Cluster {
@@ -86,23 +100,15 @@ impl Cluster {
             Tool::new("tar").args(["-xzf".as_ref(), archive.as_os_str()]).within(root).run()?;
         }
         let addresses = ports::free(2 * CHUNKSERVERS + 3)?;
-        let mds_address = addresses[0];
-        let copysets = shape.copysets.unwrap_or(COPYSETS);
-        let mut text = format!(
-            "data_dir = {:?}\nlisten = \"{mds_address}\"\nadmin_socket = {:?}\ncopysets = {copysets}\nheartbeat = \"200ms\"\n\
-             down_after = \"2s\"\n",
-            made(root.join("mds"))?,
-            root.join("mds.sock")
-        );
-        if !shape.lease.is_empty() {
-            text += &format!("lease = {:?}\n", shape.lease);
-        }
-        text += shape.mds_config;
-        let mds = configured(root, "mds", "spline-mds", &text)?;
+        let mut seats = metadata::Seats::new(shape);
+        let mds = seats.add(root, addresses[0])?;
+        let mds_address = seats.first();
         let (mut chunkservers, mut chunkserver_addresses) = (Vec::new(), Vec::new());
         let hold = Arc::new(Hold::default());
-        let metrics_addresses = addresses[CHUNKSERVERS + 1..=2 * CHUNKSERVERS].to_vec();
-        for (at, listen) in addresses[1..=CHUNKSERVERS].iter().enumerate() {
+        let count = shape.chunkservers.unwrap_or(CHUNKSERVERS);
+        ensure!(count <= CHUNKSERVERS, "add further chunkservers later: chunkservers={count}");
+        let metrics_addresses = addresses[CHUNKSERVERS + 1..=CHUNKSERVERS + count].to_vec();
+        for (at, listen) in addresses[1..=count].iter().enumerate() {
             let number = at + 1;
             let name = format!("chunkserver{number}");
             let data_dir =
@@ -138,7 +144,8 @@ impl Cluster {
             mds,
             chunkservers,
             gateway,
-            mds_address,
+            more_mds: Vec::new(),
+            seats,
             gateway_admin,
             chunkserver_addresses,
             metrics_addresses,
@@ -146,10 +153,17 @@ impl Cluster {
             wire,
             dir,
         };
+        if let Some(build) = &shape.build {
+            let all = [&mut cluster.mds, &mut cluster.gateway].into_iter().chain(&mut cluster.chunkservers);
+            all.for_each(|process| process.install(build));
+        }
         cluster.mds.start()?;
         cluster.chunkservers.iter_mut().try_for_each(Process::start)?;
         cluster.gateway.start()?;
         cluster.wait_until_led()?;
+        if let Some(count) = shape.metadata_servers {
+            cluster.grow_metadata(count)?;
+        }
         Ok(cluster)
     }
 
@@ -158,12 +172,51 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn add_chunkserver(&mut self, data_dir: Option<PathBuf>) -> anyhow::Result<usize> {
+        let at = self.prepare_chunkserver(data_dir, self.chunkservers.len() + 1, "")?;
+        self.chunkservers[at].start()?;
+        Ok(at)
+    }
+
+    /// Starts one more chunkserver in the zone with this number (1 is `z1`), with `more` lines in its config. Waits until it is up, and
+    /// returns its index in [`Cluster::chunkservers`].
+    ///
+    /// # Errors
+    /// If it does not join.
+    pub fn add_chunkserver_in(&mut self, zone: usize, more: &str) -> anyhow::Result<usize> {
+        let at = self.prepare_chunkserver(None, zone, more)?;
+        self.chunkservers[at].start()?;
+        self.chunkserver_id(at).with_context(|| self.chunkservers[at].log_tail())?;
+        Ok(at)
+    }
+
+    /// The id of a chunkserver, as soon as it is up.
+    ///
+    /// # Errors
+    /// If it is not.
+    pub fn chunkserver_id(&self, chunkserver: usize) -> anyhow::Result<u64> {
+        wait_until("a chunkserver to be up", START_LIMIT, || {
+            Ok(self
+                .status()?
+                .server(chunkserver)
+                .filter(|server| server.state == "up")
+                .map(|server| server.id))
+        })
+    }
+
+    /// Writes the config of one more chunkserver, but does not start it. Returns its index in [`Cluster::chunkservers`].
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn prepare_chunkserver(
+        &mut self,
+        data_dir: Option<PathBuf>,
+        zone: usize,
+        more: &str,
+    ) -> anyhow::Result<usize> {
         let (at, addresses) = (self.chunkservers.len(), ports::free(2)?);
         let data_dir = data_dir.unwrap_or_else(|| self.data_dir(at));
-        let text = chunkserver_config(data_dir, at + 1, addresses[0], addresses[1], self.mds_address)?;
-        let mut process =
-            configured(self.dir(), &format!("chunkserver{}", at + 1), "spline-chunkserver", &text)?;
-        process.start()?;
+        let text = chunkserver_config(data_dir, zone, addresses[0], addresses[1], self.mds_address())? + more;
+        let process = configured(self.dir(), &format!("chunkserver{}", at + 1), "spline-chunkserver", &text)?;
         self.chunkservers.push(process);
         self.chunkserver_addresses.push(addresses[0]);
         self.metrics_addresses.push(addresses[1]);
@@ -188,9 +241,9 @@ impl Cluster {
         metrics::page(self.metrics_addresses[chunkserver])
     }
 
-    /// Address of the metadata server.
+    /// Address of the first metadata server that was not removed: the only one in the configs of gateways and chunkservers.
     pub fn mds_address(&self) -> SocketAddr {
-        self.mds_address
+        self.seats.first()
     }
 
     /// Address of the gateway's administration.
@@ -230,7 +283,7 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn second_gateway(&self) -> anyhow::Result<(Process, PathBuf)> {
-        let mut process = gateway(self.dir(), "gateway2", self.mds_address, ports::free(1)?[0], "")?;
+        let mut process = gateway(self.dir(), "gateway2", self.mds_address(), ports::free(1)?[0], "")?;
         process.start()?;
         let socket = self.dir().join("gateway2.sock");
         wait_until("the second gateway to listen", START_LIMIT, || {
@@ -281,7 +334,7 @@ impl Cluster {
     /// If there is no such program.
     pub fn command(&self, arguments: &[&str]) -> anyhow::Result<Command> {
         let mut command = Command::new(binaries::find("spline")?);
-        command.args(arguments).args(["--json", "--mds", &self.mds_address.to_string()]);
+        command.args(arguments).args(["--json", "--mds", &self.seats.addresses().join(",")]);
         command.env("SPLINE_GATEWAY_ADMIN", self.gateway_admin.to_string());
         Ok(command)
     }
@@ -295,7 +348,11 @@ impl Cluster {
             let status = self.status()?;
             let up = status.servers.iter().filter(|server| server.state == "up").count();
             let led = !status.leaders.is_empty() && status.leaders.iter().all(Option::is_some);
-            ensure!(up >= CHUNKSERVERS && led, "up={up} leaders={:?}", status.leaders);
+            ensure!(
+                up >= CHUNKSERVERS.min(self.chunkservers.len()) && led,
+                "up={up} leaders={:?}",
+                status.leaders
+            );
             Ok(Some(()))
         })
         .with_context(|| self.logs())
@@ -385,14 +442,16 @@ impl Cluster {
     pub fn restart_all(&mut self) -> anyhow::Result<()> {
         self.gateway.kill9()?;
         self.chunkservers.iter_mut().try_for_each(Process::kill9)?;
-        self.mds.kill9()?;
-        self.mds.start()?;
+        let servers = self.metadata_servers();
+        servers.iter().try_for_each(|at| self.metadata_server(*at).kill9())?;
+        servers.iter().try_for_each(|at| self.metadata_server(*at).start())?;
         self.chunkservers.iter_mut().try_for_each(Process::start)?;
         self.gateway.start()
     }
 
-    fn logs(&self) -> String {
-        let all = [&self.mds, &self.gateway].into_iter().chain(&self.chunkservers);
+    /// The ends of the logs of all servers and the gateway.
+    pub fn logs(&self) -> String {
+        let all = [&self.gateway, &self.mds].into_iter().chain(&self.more_mds).chain(&self.chunkservers);
         all.map(|process| format!("---- {} ----\n{}\n", process.name(), process.log_tail())).collect()
     }
 }
@@ -409,6 +468,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// Number of copysets of which the chunkserver with this id is a member.
+    pub fn replicas_of(&self, id: u64) -> usize {
+        self.members.iter().filter(|members| members.contains(&id)).count()
+    }
+
     /// The chunkserver with this index in [`Cluster::chunkservers`].
     pub fn server(&self, number: usize) -> Option<&Server> {
         self.servers.iter().find(|server| server.number == Some(number))
@@ -433,7 +497,10 @@ pub struct Server {
 }
 
 /// A process with its own config file.
-pub(crate) fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::Result<Process> {
+///
+/// # Errors
+/// If there is no such binary, or the file can not be written.
+pub fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::Result<Process> {
     let file = dir.join(format!("{name}.toml"));
     std::fs::write(&file, text)?;
     Ok(Process::new(name, binaries::find(binary)?, vec!["--config".into(), file.into()], dir))
@@ -441,13 +508,13 @@ pub(crate) fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> an
 
 fn chunkserver_config(
     data_dir: PathBuf,
-    number: usize,
+    zone: usize,
     listen: SocketAddr,
     metrics: SocketAddr,
     mds: SocketAddr,
 ) -> anyhow::Result<String> {
     Ok(format!(
-        "data_dir = {:?}\nlisten = \"{listen}\"\nzone = \"z{number}\"\nmds = [\"{mds}\"]\nspare_chunks = 2\nlog_segment = \"32M\"\n\
+        "data_dir = {:?}\nlisten = \"{listen}\"\nzone = \"z{zone}\"\nmds = [\"{mds}\"]\nspare_chunks = 2\nlog_segment = \"32M\"\n\
          scrub_rate = \"0\"\nmetrics_listen = \"{metrics}\"\n",
         made(data_dir)?
     ))

@@ -9,7 +9,8 @@
 //! controlled by [`qmp`]), [`machine`] (a host with systemd). They use [`process`], [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others, [`metrics`] reads metrics, [`proxy`] delays
-//! or cuts connections, [`small_disk`] is a disk that can be filled, [`wait`] waits for a condition, [`stalls`] collects how long clients
+//! or cuts connections, [`partition`] cuts a server off,
+//! [`small_disk`] is a disk that can be filled, [`wait`] waits for a condition, [`stalls`] collects how long clients
 //! waited. [`rounds`] reads `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`.
 
 pub mod binaries;
@@ -21,6 +22,7 @@ pub mod guest;
 pub mod machine;
 pub mod metrics;
 pub mod nbd;
+pub mod partition;
 pub mod ports;
 pub mod process;
 pub mod proxy;

@@ -74,6 +74,18 @@ impl Process {
         self.plays_next_build = is_next;
     }
 
+    /// From the next start on, runs the binary of the same name in the directory `build`.
+    pub fn install(&mut self, build: &Path) {
+        self.binary = build.join(self.binary.file_name().unwrap_or_default());
+    }
+
+    /// Its binary and arguments, to run it with further ones.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.args(&self.arguments);
+        command
+    }
+
     /// Adds arguments, which apply from the next start on.
     pub fn add_arguments(&mut self, arguments: &[&str]) {
         self.arguments.extend(arguments.iter().map(OsString::from));
@@ -98,8 +110,8 @@ impl Process {
             bail!("runs already: process={}", self.name);
         }
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let mut command = Command::new(&self.binary);
-        command.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let mut command = self.command();
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if self.plays_next_build {
             command.env("SPLINE_NEXT_BUILD", "1");
         }
@@ -308,5 +320,11 @@ impl Drop for Process {
             eprintln!("---- log of {} ----\n{}\n", self.name, self.log_tail());
         }
         let _ = self.kill9();
+        if let Some(dir) = std::env::var_os("SPLINE_LOG_DIR") {
+            let dir = Path::new(&dir).join(std::thread::current().name().unwrap_or_default());
+            // A process that never ran has no log.
+            let _ = std::fs::create_dir_all(&dir)
+                .and_then(|()| std::fs::copy(&self.log, dir.join(format!("{}.log", self.name))));
+        }
     }
 }

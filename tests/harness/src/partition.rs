@@ -1,0 +1,94 @@
+//! Cuts a server off from the network, in both directions. As with a failed switch, no connection ends: its data just does not arrive
+//! until the network is mended.
+//!
+//! Called by [`crate::cluster`], which puts a proxy in front of each server of a group. Must not know: what the bytes mean.
+
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+/// Bytes that are forwarded at once.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// A server that is cut off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Island {
+    /// The address behind its proxy.
+    pub listen: SocketAddr,
+    /// Its process id, by which its connections to the others are told apart.
+    pub process: u32,
+}
+
+/// Controls the proxies of a group.
+#[derive(Debug, Default)]
+pub struct Partition {
+    island: Mutex<Option<Island>>,
+    changed: Condvar,
+}
+
+impl Partition {
+    /// Starts a proxy for `target`, and returns its address. It runs until the test process ends.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn proxy(self: &Arc<Self>, target: SocketAddr) -> std::io::Result<SocketAddr> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let (address, partition) = (listener.local_addr()?, Arc::clone(self));
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let (Ok(source), Ok(server)) = (client.peer_addr(), TcpStream::connect(target)) else {
+                    continue;
+                };
+                let (client, server) = (Arc::new(client), Arc::new(server));
+                for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
+                    let partition = Arc::clone(&partition);
+                    let is_cut = move |island: Island| {
+                        island.listen == target || has_connection(island.process, source, address)
+                    };
+                    std::thread::spawn(move || partition.pump(&from, &to, is_cut));
+                }
+            }
+        });
+        Ok(address)
+    }
+
+    /// Cuts a server off, or mends the network.
+    pub fn set(&self, island: Option<Island>) {
+        *self.island() = island;
+        self.changed.notify_all();
+    }
+
+    fn island(&self) -> MutexGuard<'_, Option<Island>> {
+        self.island.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pump(&self, mut from: &TcpStream, mut to: &TcpStream, is_cut: impl Fn(Island) -> bool) {
+        let _ = to.set_nodelay(true);
+        let mut piece = vec![0; PIECE_BYTES];
+        while let Ok(count @ 1..) = from.read(&mut piece) {
+            let island = *self.island();
+            if island.is_some_and(&is_cut) {
+                drop(self.changed.wait_while(self.island(), |now| *now == island));
+            }
+            if to.write_all(&piece[..count]).is_err() {
+                break;
+            }
+        }
+        let _ = (to.shutdown(Shutdown::Write), from.shutdown(Shutdown::Read));
+    }
+}
+
+/// Whether the connection from `source` to `proxy` was made by this child process.
+fn has_connection(process: u32, source: SocketAddr, proxy: SocketAddr) -> bool {
+    let find = || {
+        let owner = pidfd_open(Pid::from_raw(process.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+        std::fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten().find_map(|entry| {
+            std::fs::read_link(entry.path()).ok()?.to_str()?.strip_prefix("socket:")?;
+            let number = entry.file_name().to_str()?.parse().ok()?;
+            let socket = TcpStream::from(pidfd_getfd(&owner, number, PidfdGetfdFlags::empty()).ok()?);
+            (socket.local_addr().ok()? == source && socket.peer_addr().ok()? == proxy).then_some(())
+        })
+    };
+    find().is_some()
+}
