@@ -29,7 +29,7 @@ use crate::fence::FenceTable;
 use crate::store::Chunk;
 use crate::store::StoreError;
 use crate::store::checksum::crc32c;
-use crate::store::chunk::{PIECE_BLOCKS, PIECES, Summary};
+use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::BoxFuture;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSink, SnapshotSource};
@@ -46,8 +46,8 @@ const VERSIONS: Versions = Versions::new(&[
 /// Bytes that a chunk takes in the manifest.
 const ENTRY_BYTES: usize = 32;
 
-/// A block in an item: number, checksum, data.
-type BlockRef<'a> = (u32, u32, &'a [u8]);
+/// The content of an item: number and checksum of each block, and the data of all.
+type Item<'a> = (Vec<(u32, u32)>, &'a [u8]);
 
 /// One chunk of a manifest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -167,36 +167,33 @@ impl Manifest {
     }
 }
 
-fn encode_item(blocks: &[(u32, u32, Vec<u8>)]) -> Bytes {
-    let mut out = Vec::with_capacity(4 + blocks.len() * (8 + CHUNK_BLOCK_BYTES as usize));
-    put_count(&mut out, blocks.len());
-    for (block, sum, _) in blocks {
+fn encode_item(Blocks { sums, data }: &Blocks) -> Bytes {
+    let mut out = Vec::with_capacity(4 + sums.len() * 8 + data.len());
+    put_count(&mut out, sums.len());
+    for (block, sum) in sums {
         out.put_u32_le(*block);
         out.put_u32_le(*sum);
     }
-    for (_, _, bytes) in blocks {
-        out.put_slice(bytes);
-    }
+    out.put_slice(data);
     out.into()
 }
 
-fn decode_item(mut item: &[u8], piece: u32) -> Result<Vec<BlockRef<'_>>, String> {
+fn decode_item(mut item: &[u8], piece: u32) -> Result<Item<'_>, String> {
     let count = take_count(&mut item, 8 + CHUNK_BLOCK_BYTES as usize)?;
     let (mut heads, data) = item.split_at(count * 8);
     if data.len() != count * CHUNK_BLOCK_BYTES as usize {
         return Err(format!("item has the wrong length: blocks={count} bytes={}", data.len()));
     }
     let blocks = piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS;
-    data.chunks_exact(CHUNK_BLOCK_BYTES as usize)
-        .map(|bytes| {
-            let block = heads.get_u32_le();
-            let sum = heads.get_u32_le();
-            blocks
-                .contains(&block)
-                .then_some((block, sum, bytes))
-                .ok_or_else(|| format!("block is not of this piece: block={block} piece={piece}"))
-        })
-        .collect()
+    let sums = (0..count).map(|_| {
+        let block = heads.get_u32_le();
+        let sum = heads.get_u32_le();
+        blocks
+            .contains(&block)
+            .then_some((block, sum))
+            .ok_or_else(|| format!("block is not of this piece: block={block} piece={piece}"))
+    });
+    Ok((sums.collect::<Result<_, _>>()?, data))
 }
 
 /// The sending side.
@@ -251,7 +248,7 @@ impl SnapshotSource for Source {
                 // A chunk that was discarded meanwhile is sent as empty. The log will discard it on the
                 // receiver too.
                 let chunk = shared.store.get(entry.id);
-                let blocks = chunk.map_or(Ok(Vec::new()), |chunk| chunk.export(blocks));
+                let blocks = chunk.map_or(Ok(Blocks::default()), |chunk| chunk.export(blocks));
                 let blocks = blocks.map_err(io::Error::from)?;
                 Ok(encode_item(&blocks))
             })
@@ -408,13 +405,15 @@ impl Gathering {
         let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
         // An item that arrives twice is harmless.
         let Some(missing) = self.partial.get_mut(&id) else { return Ok(()) };
-        let blocks =
+        let (sums, data) =
             decode_item(data, piece).map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
         let mut incoming = shared.incoming();
         incoming.check(self.transfer)?;
         let Some(chunk) = incoming.get(id) else { return Ok(()) };
-        chunk.clear_blocks(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
-        chunk.import(&blocks).map_err(io::Error::from)?;
+        let blocks = piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS;
+        chunk.clear_blocks(blocks.clone());
+        chunk.import(&sums, data)?;
+        chunk.write_behind(blocks)?;
         *missing &= !(1 << piece);
         if *missing == 0 {
             self.partial.remove(&id);

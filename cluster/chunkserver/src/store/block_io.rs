@@ -154,6 +154,14 @@ pub fn sync_all(file: &File, runs: &[(u64, &[u8])]) -> io::Result<()> {
     Ok(())
 }
 
+/// Begins to write a range from the page cache to the disk. It does not wait for the result, which would hide a failure from the next sync.
+///
+/// # Errors
+/// `Io`.
+pub fn write_behind(file: &File, at: u64, bytes: usize) -> io::Result<()> {
+    sync_range(file, at, bytes, libc::SYNC_FILE_RANGE_WRITE)
+}
+
 /// Writes a range from the page cache to the disk, and waits for that.
 const SYNC_RANGE: libc::c_uint =
     libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;

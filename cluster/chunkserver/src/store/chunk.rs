@@ -1,6 +1,6 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`sums`] has the checksums in memory, [`writing`] changes content. Must not know:
+//! Called by [`super::chunk_store`]. [`sums`] has the checksums in memory, [`writing`] changes content, [`copying`] serves snapshots. Must not know:
 //! which copyset it belongs to, what a log is.
 //!
 //! Writes go to the page cache. Map and checksums change in memory. A checkpoint writes the checksums to the slabs, syncs
@@ -24,10 +24,11 @@
 //! Reads take no lock while they read: they note slots and checksums, read the data, and compare. A write in between shows
 //! as a mismatch, and the data is then read again while writers wait. Invariants: `replicas_identical`.
 
+mod copying;
 mod sums;
 mod writing;
 
-use super::checksum::{self, ZERO_BLOCK};
+use super::checksum;
 use super::map::{Map, PART_BLOCKS, Parts, Place, Run, Slot, Start, part_of, parts_of};
 use super::slabs::Slabs;
 use super::{Patience, StoreError, block_io};
@@ -41,6 +42,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sums::Sums;
 
+pub use copying::Blocks;
 pub use writing::Damaged;
 
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
@@ -78,9 +80,6 @@ pub struct Summary {
     /// As [`checksum::piece_digest`]; 0 for a piece without any block.
     pub pieces: [u32; PIECES as usize],
 }
-
-/// Blocks of a chunk: each with its number, its checksum and its data.
-pub type Blocks = Vec<(u32, u32, Vec<u8>)>;
 
 struct State {
     map: Arc<Map>,
@@ -342,41 +341,6 @@ impl Chunk {
             Summary { digest: checksum::digest(&state.map, table), pieces: std::array::from_fn(piece) };
         state.summary = Some(summary);
         Ok(summary)
-    }
-
-    /// Returns the blocks of a range that are there, with their checksums, unchecked. The checksum of a damaged block says
-    /// that it is damaged.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn export(&self, blocks: Range<u32>) -> Result<Blocks, StoreError> {
-        let state = self.with_sums(&blocks, Patience::Blocking)?;
-        let mut out = Vec::new();
-        for Run { blocks: run, start } in state.map.runs(blocks) {
-            let Start::At(slot, skip) = start else {
-                if start == Start::Lost {
-                    out.extend(run.map(|block| (block, checksum::DAMAGED, ZERO_BLOCK.to_vec())));
-                }
-                continue;
-            };
-            for (number, block) in (0..).zip(run) {
-                let mut bytes = ZERO_BLOCK.to_vec();
-                let unreadable = match self.locate(slot, skip + number, Patience::Blocking)? {
-                    Some((file, at)) => {
-                        block_io::read_all(&file, &mut bytes, at, Patience::Blocking)?.is_some()
-                    }
-                    None => true,
-                };
-                if unreadable {
-                    tracing::error!(chunk = %self.id, block, "the disk can not read a block");
-                    bytes.fill(0);
-                }
-                let is_damaged = unreadable || state.is_unknown(block);
-                let sum = if is_damaged { checksum::DAMAGED } else { state.sums.get(block) };
-                out.push((block, sum, bytes));
-            }
-        }
-        Ok(out)
     }
 
     /// The number of blocks of a range that are there.

@@ -170,21 +170,22 @@ impl Chunk {
         }
     }
 
-    /// Writes blocks that [`Chunk::export`] returned on another replica, in their order.
+    /// Writes blocks that [`Chunk::export`] returned on another replica, in their order. `data` has all their bytes.
     ///
     /// # Errors
     /// As [`Chunk::write`].
-    pub fn import(&self, blocks: &[(u32, u32, &[u8])]) -> Result<(), StoreError> {
+    pub fn import(&self, sums: &[(u32, u32)], mut data: &[u8]) -> Result<(), StoreError> {
         let mut state = self.exclusive();
         for run in
-            blocks.chunk_by(|(block, ..), (next, ..)| *next == block + 1 && part_of(*next) == part_of(*block))
+            sums.chunk_by(|(block, ..), (next, ..)| *next == block + 1 && part_of(*next) == part_of(*block))
         {
             let range = run[0].0..run[0].0 + run.len() as u32;
             self.load_sums(&mut state, &range, Patience::Blocking)?;
             let targets = self.targets(&state, &range, Patience::Blocking)?;
-            let bytes = run.iter().flat_map(|(.., bytes)| *bytes).copied().collect::<Vec<_>>();
-            self.put(&mut state, targets, &range, [&bytes])?;
-            run.iter().for_each(|(block, sum, _)| state.set(*block, *sum));
+            let (bytes, rest) = data.split_at(run.len() * BLOCK);
+            data = rest;
+            self.put(&mut state, targets, &range, [bytes])?;
+            run.iter().for_each(|(block, sum)| state.set(*block, *sum));
         }
         Ok(())
     }
