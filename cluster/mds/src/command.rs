@@ -156,7 +156,7 @@ pub enum Command {
         /// The segment.
         #[serde(with = "id")]
         index: SegmentIndex,
-        /// The proposed copysets of its 64 chunks.
+        /// The proposed copysets of its 64 chunks. From version 5 on there may be fewer, which take turns.
         #[serde(with = "ids")]
         copysets: Vec<CopysetId>,
     },

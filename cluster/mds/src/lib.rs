@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod command;
 pub mod config;
 pub mod context;
+pub mod dump;
 pub mod health;
 mod json;
 pub mod lease;

@@ -139,8 +139,10 @@ impl StateMachine for Machine {
     }
 
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {
-        let dump = self.state.read(|state| snapshot::dump(state, self.applied, self.level.get()));
-        Ok((self.store.checkpoint()?, Box::new(snapshot::Source::new(dump, self.level.get()))))
+        Ok((
+            self.store.checkpoint()?,
+            Box::new(snapshot::Source::new(Arc::clone(&self.store), self.level.get())),
+        ))
     }
 
     fn snapshot_sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
@@ -156,7 +158,9 @@ impl StateMachine for Machine {
         })
         .await?;
         self.level.raise(loaded.state.format_level());
-        self.state.write(|state| *state = loaded.state);
+        let old = self.state.write(|state| std::mem::replace(state, loaded.state));
+        // Freeing a large state takes long.
+        tokio::task::spawn_blocking(move || drop(old));
         self.applied = loaded.applied;
         self.state.is_at(self.applied);
         self.checkpoint = checkpoint;

@@ -9,6 +9,7 @@
 mod copysets;
 pub mod record;
 pub mod rows;
+mod segment;
 mod volumes;
 
 use crate::command::{Answer, Command, Outcome};
@@ -191,12 +192,8 @@ impl MetaState {
     }
 
     /// The allocated segments of a volume, in order.
-    pub fn segments(&self, volume: VolumeId) -> impl Iterator<Item = (SegmentIndex, &[CopysetId])> {
-        self.segments
-            .get(&volume)
-            .into_iter()
-            .flatten()
-            .map(|(index, segment)| (*index, segment.0.as_slice()))
+    pub fn segments(&self, volume: VolumeId) -> impl Iterator<Item = (SegmentIndex, &Segment)> {
+        self.segments.get(&volume).into_iter().flatten().map(|(index, segment)| (*index, segment))
     }
 
     /// Number of allocated segments of a volume.
@@ -205,8 +202,8 @@ impl MetaState {
     }
 
     /// One allocated segment.
-    pub fn segment(&self, volume: VolumeId, index: SegmentIndex) -> Option<&[CopysetId]> {
-        self.segments.get(&volume)?.get(&index).map(|segment| segment.0.as_slice())
+    pub fn segment(&self, volume: VolumeId, index: SegmentIndex) -> Option<&Segment> {
+        self.segments.get(&volume)?.get(&index)
     }
 
     /// Deleted volumes whose chunks are not all removed yet.

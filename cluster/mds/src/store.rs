@@ -6,8 +6,9 @@
 
 use crate::json;
 use crate::state::MetaState;
-use crate::state::rows::Key;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use crate::state::rows::{Key, Loading};
+use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use spline_raft::{Checkpoint, LogPosition};
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, VolumeId};
@@ -17,7 +18,7 @@ use std::path::Path;
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed rows are written in the format of the
 /// cluster's level.
 const FORMATS: Versions = Versions::new(&[
-    // The counters contain the metadata servers and their settings.
+    // The counters contain the metadata servers and their settings. The row of a segment has only the copysets that take turns.
     (5, Level::MANAGED),
     // The row of a volume may contain limits.
     (4, Level::NAMED),
@@ -54,7 +55,7 @@ pub struct Store {
 
 /// A log position in its stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+struct Position {
     term: u64,
     node: u64,
     index: u64,
@@ -87,23 +88,17 @@ impl Store {
             .create(path)
             .map_err(|error| failed(&format!("can not open the tables: path={}", path.display()), error))?;
         let store = Self { database };
-        store.check_format()?;
+        store.prepare()?;
         Ok(store)
     }
 
-    fn check_format(&self) -> io::Result<()> {
+    fn prepare(&self) -> io::Result<()> {
         let write = self.begin()?;
         {
             let meta = write.open_table(META).map_err(|e| failed("tables", e))?;
             let known = meta.get(FORMAT).map_err(|e| failed("tables", e))?.map(|row| row.value().to_vec());
             if let Some(row) = known {
-                let format: u32 = serde_json::from_slice(&row)?;
-                if FORMATS.read(format).is_none() {
-                    return Err(io::Error::other(format!(
-                        "tables of an unknown format, start the newer binary that wrote them: format={format} \
-                         known={FORMATS:?}"
-                    )));
-                }
+                check_format(serde_json::from_slice(&row)?)?;
             }
             // Create all tables now, so that reads find them.
             write.open_table(VOLUMES).map_err(|e| failed("tables", e))?;
@@ -120,10 +115,11 @@ impl Store {
     /// # Errors
     /// If the disk fails or a row is damaged.
     pub fn load(&self) -> io::Result<Loaded> {
-        let rows = self.rows().map_err(|e| failed("can not read the tables", e))?;
-        let state = MetaState::from_rows(rows).map_err(io::Error::other)?;
-        let applied = self.meta(APPLIED)?.map(|row| serde_json::from_slice::<Position>(&row)).transpose()?;
-        Ok(Loaded { state, applied: applied.map(Into::into), checkpoint: self.checkpoint()? })
+        let reading = self.reading()?;
+        let mut loading = Loading::default();
+        reading.rows(|key, row| loading.put(key, row).map_err(io::Error::other))?;
+        let state = loading.finish().map_err(io::Error::other)?;
+        Ok(Loaded { state, applied: reading.applied()?, checkpoint: self.checkpoint()? })
     }
 
     /// The last recorded checkpoint.
@@ -131,47 +127,15 @@ impl Store {
     /// # Errors
     /// If the disk fails or the row is damaged.
     pub fn checkpoint(&self) -> io::Result<Checkpoint> {
-        let Some(row) = self.meta(CHECKPOINT)? else { return Ok(Checkpoint::default()) };
-        let row: CheckpointRow = serde_json::from_slice(&row)?;
+        let Some(row) = self.reading()?.meta::<CheckpointRow>(CHECKPOINT)? else {
+            return Ok(Checkpoint::default());
+        };
         Ok(Checkpoint { position: row.position.map(Into::into), membership: row.membership.0.into() })
     }
 
-    fn meta(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let read = || -> Result<Option<Vec<u8>>, redb::Error> {
-            let table = self.database.begin_read()?.open_table(META)?;
-            Ok(table.get(name)?.map(|row| row.value().to_vec()))
-        };
-        read().map_err(|e| failed("can not read the tables", e))
-    }
-
-    fn rows(&self) -> Result<Vec<(Key, Vec<u8>)>, redb::Error> {
-        let read = self.database.begin_read()?;
-        let mut rows = Vec::new();
-        if let Some(row) = read.open_table(META)?.get(COUNTERS)? {
-            rows.push((Key::Counters, row.value().to_vec()));
-        }
-        for entry in read.open_table(VOLUMES)?.iter()? {
-            let (key, row) = entry?;
-            rows.push((Key::Volume(VolumeId::new(key.value())), row.value().to_vec()));
-        }
-        for entry in read.open_table(SEGMENTS)?.iter()? {
-            let (key, row) = entry?;
-            let (volume, index) = key.value();
-            rows.push((Key::Segment(VolumeId::new(volume), SegmentIndex::new(index)), row.value().to_vec()));
-        }
-        for entry in read.open_table(DELETIONS)?.iter()? {
-            let (key, row) = entry?;
-            rows.push((Key::Deletion(VolumeId::new(key.value())), row.value().to_vec()));
-        }
-        for entry in read.open_table(CHUNKSERVERS)?.iter()? {
-            let (key, row) = entry?;
-            rows.push((Key::Chunkserver(ChunkserverId::new(key.value())), row.value().to_vec()));
-        }
-        for entry in read.open_table(COPYSETS)?.iter()? {
-            let (key, row) = entry?;
-            rows.push((Key::Copyset(CopysetId::new(key.value())), row.value().to_vec()));
-        }
-        Ok(rows)
+    /// The tables as they are now.
+    pub(crate) fn reading(&self) -> io::Result<Reading> {
+        self.database.begin_read().map(Reading).map_err(unread)
     }
 
     /// Writes changed rows in the format of `level`, and the log position that they include. `None` removes a row. Durable when this
@@ -188,7 +152,7 @@ impl Store {
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
             put_format(&write, level)?;
-            put(&write, rows)?;
+            put(&write, rows.iter().map(|(key, row)| (*key, row.as_ref())))?;
             put_applied(&write, Some(applied))
         };
         all().map_err(|e| failed("tables", e))?;
@@ -215,7 +179,6 @@ impl Store {
     /// # Errors
     /// If the disk fails. Then the old rows are still there.
     pub fn replace(&self, state: &MetaState, applied: Option<LogPosition>) -> io::Result<()> {
-        let rows: Vec<_> = state.keys().map(|key| (key, state.row(key))).collect();
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
             write.delete_table(VOLUMES)?;
@@ -224,7 +187,7 @@ impl Store {
             write.delete_table(CHUNKSERVERS)?;
             write.delete_table(COPYSETS)?;
             put_format(&write, state.format_level())?;
-            put(&write, &rows)?;
+            put(&write, state.keys().map(|key| (key, state.row(key))))?;
             put_applied(&write, applied)
         };
         all().map_err(|e| failed("tables", e))?;
@@ -236,14 +199,72 @@ impl Store {
     }
 }
 
-fn put(write: &WriteTransaction, rows: &[(Key, Option<Vec<u8>>)]) -> Result<(), redb::Error> {
+/// The tables at one moment. Later writes neither show here nor wait.
+pub(crate) struct Reading(ReadTransaction);
+
+impl Reading {
+    /// The last log position that the rows include.
+    pub(crate) fn applied(&self) -> io::Result<Option<LogPosition>> {
+        Ok(self.meta::<Position>(APPLIED)?.map(Into::into))
+    }
+
+    /// The newest format that a row may have.
+    pub(crate) fn format(&self) -> io::Result<u32> {
+        Ok(self.meta(FORMAT)?.unwrap_or(FORMATS.at(Level::FIRST)))
+    }
+
+    /// Shows each row to `visit`, in the order of the keys.
+    pub(crate) fn rows(&self, mut visit: impl FnMut(Key, &[u8]) -> io::Result<()>) -> io::Result<()> {
+        if let Some(row) = self.0.open_table(META).map_err(unread)?.get(COUNTERS).map_err(unread)? {
+            visit(Key::Counters, row.value())?;
+        }
+        self.each(VOLUMES, |id, row| visit(Key::Volume(VolumeId::new(id)), row))?;
+        self.each(SEGMENTS, |(id, index), row| {
+            visit(Key::Segment(VolumeId::new(id), SegmentIndex::new(index)), row)
+        })?;
+        self.each(DELETIONS, |id, row| visit(Key::Deletion(VolumeId::new(id)), row))?;
+        self.each(CHUNKSERVERS, |id, row| visit(Key::Chunkserver(ChunkserverId::new(id)), row))?;
+        self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))
+    }
+
+    fn each<K: redb::Key + 'static>(
+        &self,
+        table: TableDefinition<K, &'static [u8]>,
+        mut visit: impl FnMut(K::SelfType<'_>, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for entry in self.0.open_table(table).map_err(unread)?.iter().map_err(unread)? {
+            let (key, row) = entry.map_err(unread)?;
+            visit(key.value(), row.value())?;
+        }
+        Ok(())
+    }
+
+    fn meta<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+        let table = self.0.open_table(META).map_err(unread)?;
+        Ok(table.get(name).map_err(unread)?.map(|row| serde_json::from_slice(row.value())).transpose()?)
+    }
+}
+
+/// Refuses a format that only a newer build can read.
+pub(crate) fn check_format(format: u32) -> io::Result<()> {
+    FORMATS.read(format).map(drop).ok_or_else(|| {
+        io::Error::other(format!(
+            "tables of an unknown format, start the newer binary that wrote them: format={format} known={FORMATS:?}"
+        ))
+    })
+}
+
+fn put(
+    write: &WriteTransaction,
+    rows: impl Iterator<Item = (Key, Option<impl AsRef<[u8]>>)>,
+) -> Result<(), redb::Error> {
     let mut volumes = write.open_table(VOLUMES)?;
     let mut segments = write.open_table(SEGMENTS)?;
     let mut deletions = write.open_table(DELETIONS)?;
     let mut chunkservers = write.open_table(CHUNKSERVERS)?;
     let mut copysets = write.open_table(COPYSETS)?;
     for (key, row) in rows {
-        let row = row.as_deref();
+        let row = row.as_ref().map(AsRef::as_ref);
         match key {
             Key::Counters => {
                 if let Some(row) = row {
@@ -287,13 +308,20 @@ fn put_format(write: &WriteTransaction, level: Level) -> Result<(), redb::Error>
 }
 
 fn put_applied(write: &WriteTransaction, applied: Option<LogPosition>) -> Result<(), redb::Error> {
-    let Some(applied) = applied else { return Ok(()) };
+    let Some(applied) = applied else {
+        write.open_table(META)?.remove(APPLIED)?;
+        return Ok(());
+    };
     let row = serde_json::to_vec(&Position::from(applied)).expect("three numbers can be written");
     put_meta(write, APPLIED, &row)
 }
 
 fn commit(write: WriteTransaction) -> io::Result<()> {
     write.commit().map_err(|e| failed("can not write the tables", e))
+}
+
+fn unread(error: impl Into<redb::Error>) -> io::Error {
+    failed("can not read the tables", error)
 }
 
 fn failed(what: &str, error: impl Into<redb::Error>) -> io::Error {

@@ -1,27 +1,20 @@
-//! Snapshots of the metadata: all rows as JSON, divided into items.
+//! Snapshots of the metadata: a [`crate::dump`], divided into items.
 //!
 //! Called by [`super::Machine`]. A snapshot contains its log position, so that the receiver can skip older log entries.
 
-use crate::state::MetaState;
-use crate::state::rows::Key;
-use crate::store::{Position, Store};
+use crate::store::Store;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use spline_raft::{LogPosition, SnapshotSink, SnapshotSource};
+use spline_raft::{SnapshotSink, SnapshotSource};
 use spline_types::{Level, Versions};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-/// Versions of the snapshot. Unknown versions are refused.
-const VERSIONS: Versions = Versions::new(&[
-    (4, Level::NAMED), // rows as in tables of format 4
-    (3, Level::FIRST), // rows as in tables of format 3
-    (2, Level::FIRST), // rows as in tables of format 2
-    (1, Level::FIRST), // the first
-]);
+/// Versions of the snapshot. Unknown versions are refused. 1 to 4 were never sent, because the group had one member.
+const VERSIONS: Versions = Versions::new(&[(5, Level::MANAGED)]);
 
 /// Bytes of an item. Raft accepts at most 1 MiB.
 const ITEM_BYTES: usize = 1 << 20;
@@ -29,37 +22,9 @@ const ITEM_BYTES: usize = 1 << 20;
 const DUMP_BYTES_MAX: u64 = 4 << 30;
 
 #[derive(Serialize, Deserialize)]
-struct Dump {
-    v: u32,
-    applied: Option<Position>,
-    rows: Vec<(Key, serde_json::Value)>,
-}
-
-#[derive(Serialize, Deserialize)]
 struct Manifest {
     v: u32,
     bytes: u64,
-}
-
-/// Writes the state as a snapshot, for a cluster of `level`.
-pub(super) fn dump(state: &MetaState, applied: Option<LogPosition>, level: Level) -> Bytes {
-    let row = |key| Some((key, serde_json::from_slice(&state.row(key)?).ok()?));
-    let dump = Dump {
-        v: VERSIONS.at(level),
-        applied: applied.map(Into::into),
-        rows: state.keys().filter_map(row).collect(),
-    };
-    serde_json::to_vec(&dump).expect("rows are JSON").into()
-}
-
-/// Reads the state and its log position from a snapshot.
-pub(super) fn restore(dump: &[u8]) -> io::Result<(MetaState, Option<LogPosition>)> {
-    let dump: Dump = serde_json::from_slice(dump)?;
-    known(dump.v)?;
-    let rows = dump.rows.into_iter().map(|(key, row)| Ok((key, serde_json::to_vec(&row)?)));
-    let rows = rows.collect::<io::Result<Vec<_>>>()?;
-    let state = MetaState::from_rows(rows).map_err(io::Error::other)?;
-    Ok((state, dump.applied.map(Into::into)))
 }
 
 fn known(version: u32) -> io::Result<()> {
@@ -71,24 +36,27 @@ fn known(version: u32) -> io::Result<()> {
     }
 }
 
-/// The sending side.
+/// The sending side. The dump is made when the transfer begins, so it is at least as new as the checkpoint.
 pub(super) struct Source {
+    store: Arc<Store>,
     dump: Bytes,
     level: Level,
 }
 
 impl Source {
-    pub(super) fn new(dump: Bytes, level: Level) -> Self {
-        Self { dump, level }
+    pub(super) fn new(store: Arc<Store>, level: Level) -> Self {
+        Self { store, dump: Bytes::new(), level }
     }
 }
 
 impl SnapshotSource for Source {
     fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
-        let manifest = Manifest { v: VERSIONS.at(self.level), bytes: self.dump.len() as u64 };
-        Box::pin(std::future::ready(Ok(serde_json::to_vec(&manifest)
-            .expect("two numbers can be written")
-            .into())))
+        Box::pin(async {
+            let store = Arc::clone(&self.store);
+            self.dump = super::blocking(move || store.dump(|_| true)).await?.into();
+            let manifest = Manifest { v: VERSIONS.at(self.level), bytes: self.dump.len() as u64 };
+            Ok(serde_json::to_vec(&manifest)?.into())
+        })
     }
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
@@ -136,7 +104,7 @@ impl SnapshotSink for Sink {
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
         super::blocking(move || {
-            let dump: Vec<u8> = self.items.values().flatten().copied().collect();
+            let dump = self.items.into_values().collect::<Vec<_>>().concat();
             if dump.len() as u64 != self.bytes {
                 return Err(io::Error::other(format!(
                     "metadata snapshot is incomplete: bytes={} expected={}",
@@ -144,7 +112,8 @@ impl SnapshotSink for Sink {
                     self.bytes
                 )));
             }
-            let (state, applied) = restore(&dump)?;
+            let (state, applied) = crate::dump::read(&dump)?;
+            state.format_level().is_known().map_err(io::Error::other)?;
             self.store.replace(&state, applied)
         })
         .boxed()

@@ -3,6 +3,7 @@
 //! Called by [`crate::state`], and read by all code that uses the state. Their JSON form is the format of the tables, see
 //! [`crate::store::FORMATS`].
 
+pub use super::segment::Segment;
 use crate::json::{block_size, id, ids, text};
 use serde::{Deserialize, Serialize};
 use spline_types::{
@@ -195,8 +196,3 @@ pub struct Deletion {
     /// Number of chunks in each copyset that has not yet reported their removal.
     pub remaining: BTreeMap<u32, u32>,
 }
-
-/// The copysets of the 64 chunks of a segment.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Segment(#[serde(with = "ids")] pub Vec<spline_types::CopysetId>);

@@ -1,10 +1,10 @@
 //! Converts the state to rows and back, for the tables and for snapshots.
 //!
-//! Called by [`crate::store`] and [`crate::machine`]. Names and chunk counts are not stored: [`MetaState::from_rows`] computes them again.
+//! Called by [`crate::store`] and [`crate::dump`]. Names and chunk counts are not stored: [`MetaState::from_rows`] computes them again.
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
-use crate::json::id;
+use crate::json::{id, ids};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, CopysetId, SegmentIndex, VolumeId};
@@ -27,6 +27,28 @@ pub enum Key {
     Copyset(#[serde(with = "id")] CopysetId),
 }
 
+/// The row of a segment: the copysets that take turns.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct SegmentRow(#[serde(with = "ids")] Vec<CopysetId>);
+
+/// Builds a state from one row after the other, in any order.
+#[derive(Default)]
+pub(crate) struct Loading(MetaState);
+
+impl Loading {
+    /// Fails if the row can not be read.
+    pub(crate) fn put(&mut self, key: Key, row: &[u8]) -> Result<(), String> {
+        self.0.put(key, row)
+    }
+
+    /// Fails if rows contradict each other.
+    pub(crate) fn finish(mut self) -> Result<MetaState, String> {
+        self.0.derive()?;
+        Ok(self.0)
+    }
+}
+
 impl MetaState {
     /// The keys of all rows.
     pub fn keys(&self) -> impl Iterator<Item = Key> {
@@ -47,7 +69,9 @@ impl MetaState {
         match key {
             Key::Counters => Some(write(&self.counters)),
             Key::Volume(id) => self.volumes.get(&id).map(write),
-            Key::Segment(id, index) => self.segments.get(&id)?.get(&index).map(write),
+            Key::Segment(id, index) => {
+                Some(write(&SegmentRow(self.segment(id, index)?.written(self.format_level()))))
+            }
             Key::Deletion(id) => self.deletions.get(&id).map(write),
             Key::Chunkserver(id) => self.chunkservers.get(&id).map(write),
             Key::Copyset(id) => self.copysets.get(&id).map(write),
@@ -59,12 +83,9 @@ impl MetaState {
     /// # Errors
     /// Names a row that can not be read or contradicts others.
     pub fn from_rows(rows: impl IntoIterator<Item = (Key, Vec<u8>)>) -> Result<Self, String> {
-        let mut state = Self::default();
-        for (key, row) in rows {
-            state.put(key, &row)?;
-        }
-        state.derive()?;
-        Ok(state)
+        let mut loading = Loading::default();
+        rows.into_iter().try_for_each(|(key, row)| loading.put(key, &row))?;
+        loading.finish()
     }
 
     fn put(&mut self, key: Key, row: &[u8]) -> Result<(), String> {
@@ -74,7 +95,10 @@ impl MetaState {
                 self.volumes.insert(id, read::<Volume>(key, row)?);
             }
             Key::Segment(id, index) => {
-                self.segments.entry(id).or_default().insert(index, read::<Segment>(key, row)?);
+                let SegmentRow(turns) = read(key, row)?;
+                let segment = Segment::new(&turns)
+                    .ok_or_else(|| format!("damaged metadata row: key={key:?} copysets={}", turns.len()))?;
+                self.segments.entry(id).or_default().insert(index, segment);
             }
             Key::Deletion(id) => {
                 self.deletions.insert(id, read::<Deletion>(key, row)?);
@@ -100,16 +124,14 @@ impl MetaState {
                 ));
             }
         }
-        let allocated = self.segments.values().flat_map(|of| of.values()).flat_map(|segment| &segment.0);
+        let allocated = self.segments.values().flat_map(|of| of.values()).flat_map(Segment::counts);
         let deleted = self.deletions.values().flat_map(|deletion| &deletion.remaining);
-        let counts = allocated
-            .map(|copyset| (*copyset, 1))
-            .chain(deleted.map(|(copyset, chunks)| (CopysetId::new(*copyset), u64::from(*chunks))));
+        let counts = allocated.chain(deleted.map(|(copyset, chunks)| (CopysetId::new(*copyset), *chunks)));
         for (copyset, chunks) in counts {
             let Some(copyset) = self.copysets.get_mut(&copyset) else {
                 return Err(format!("chunks lie in a copyset that does not exist: copyset={copyset}"));
             };
-            copyset.chunks += chunks;
+            copyset.chunks += u64::from(chunks);
         }
         Ok(())
     }

@@ -145,7 +145,7 @@ fn check(state: &MetaState, model: &Model) -> Result<(), TestCaseError> {
     prop_assert_eq!(state.names.len(), state.volumes.len());
     for ((volume, index), copysets) in &model.segments {
         let expected = (!model.deleted.contains(volume)).then_some(copysets.as_slice());
-        prop_assert_eq!(state.segment(*volume, *index), expected);
+        prop_assert_eq!(state.segment(*volume, *index).map(Segment::to_vec), expected.map(<[_]>::to_vec));
     }
     let live: u64 = state.volumes().map(|volume| u64::from(state.segment_count(volume.id))).sum();
     let left: u64 =

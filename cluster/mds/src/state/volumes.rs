@@ -88,8 +88,8 @@ impl MetaState {
         let mut deletion = Deletion::default();
         for (index, segment) in self.segments.remove(&id).into_iter().flatten() {
             self.changed.insert(Key::Segment(id, index));
-            for copyset in segment.0 {
-                *deletion.remaining.entry(copyset.get()).or_insert(0) += 1;
+            for (copyset, chunks) in segment.counts() {
+                *deletion.remaining.entry(copyset.get()).or_insert(0) += chunks;
             }
         }
         if !deletion.remaining.is_empty() {
@@ -185,23 +185,32 @@ impl MetaState {
         if let Some(allocated) = self.segment(id, index) {
             return Ok(Answer::Segment(allocated.to_vec()));
         }
-        if copysets.len() != SEGMENT_CHUNKS as usize {
+        let Some(segment) = Segment::new(copysets) else {
             let count = copysets.len();
             return Err(Refusal::internal(format!(
-                "a segment needs {SEGMENT_CHUNKS} copysets: count={count}"
+                "a segment needs 1 to {SEGMENT_CHUNKS} copysets: count={count}"
             )));
-        }
+        };
         if let Some(unknown) = copysets.iter().find(|copyset| !self.copysets.contains_key(copyset)) {
             return Err(Refusal::internal(format!("no such copyset: copyset={unknown}")));
         }
-        for copyset in copysets {
-            if let Some(copyset) = self.copysets.get_mut(copyset) {
-                copyset.chunks += 1;
-            }
+        let answer = Answer::Segment(segment.to_vec());
+        self.put_segment(id, index, segment);
+        Ok(answer)
+    }
+
+    /// Adds or replaces a segment, and counts its chunks. Its copysets must exist.
+    pub(super) fn put_segment(&mut self, id: VolumeId, index: SegmentIndex, segment: Segment) {
+        for (copyset, chunks) in segment.counts() {
+            self.copysets.entry(copyset).and_modify(|row| row.chunks += u64::from(chunks));
         }
-        self.segments.entry(id).or_default().insert(index, Segment(copysets.to_vec()));
+        let replaced = self.segments.entry(id).or_default().insert(index, segment);
+        for (copyset, chunks) in replaced.iter().flat_map(Segment::counts) {
+            self.copysets
+                .entry(copyset)
+                .and_modify(|row| row.chunks = row.chunks.saturating_sub(chunks.into()));
+        }
         self.changed.insert(Key::Segment(id, index));
-        Ok(Answer::Segment(copysets.to_vec()))
     }
 
     fn existing(&self, id: VolumeId) -> Result<&Volume, Refusal> {
