@@ -216,6 +216,8 @@ pub enum Command {
         /// One report for each group.
         reports: Vec<LeaderReport>,
     },
+    /// Changes where replicas are or may be. Not before version 5. Returns `Done`.
+    Place(crate::state::placing::Decision),
     /// Starts to replace a replica. Returns `Done`.
     StartReplace {
         /// The copyset.
@@ -343,6 +345,7 @@ impl Command {
             Self::MoveChunkserver { .. } => "move_chunkserver",
             Self::CreateCopysets { .. } => "create_copysets",
             Self::CopysetsReported { .. } => "copysets_reported",
+            Self::Place(decision) => decision.name(),
             Self::StartReplace { .. } => "start_replace",
             Self::AbortReplace { .. } => "abort_replace",
         }

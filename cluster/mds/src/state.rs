@@ -7,6 +7,7 @@
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and `copysets` carry out commands.
 
 mod copysets;
+pub mod placing;
 pub mod record;
 pub mod rows;
 mod segment;
@@ -36,6 +37,7 @@ pub struct MetaState {
     deletions: BTreeMap<VolumeId, Deletion>,
     chunkservers: BTreeMap<ChunkserverId, Chunkserver>,
     copysets: BTreeMap<CopysetId, Copyset>,
+    places: placing::Places,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     changed: BTreeSet<Key>,
 }
@@ -85,9 +87,10 @@ impl MetaState {
             }
             Command::LoseChunkserver { chunkserver } => self.lose_chunkserver(*chunkserver),
             Command::MoveChunkserver { chunkserver, address } => self.move_chunkserver(*chunkserver, address),
-            Command::CreateCopysets { copysets } => self.create_copysets(copysets),
+            Command::CreateCopysets { copysets } => self.add_copysets(0, copysets),
             Command::CopysetsReported { reports } => self.copysets_reported(reports),
             Command::StartReplace { copyset, add, remove } => self.start_replace(*copyset, *add, *remove),
+            Command::Place(decision) => self.decide(decision),
             Command::AbortReplace { copyset, add } => self.abort_replace(*copyset, *add),
         }
     }
@@ -164,6 +167,10 @@ impl MetaState {
         counters.last_chunkserver = few(counters.last_chunkserver);
         counters.last_epoch = many(counters.last_epoch);
         counters.epoch_floor = counters.last_epoch;
+        if self.format_level() >= Level::MANAGED {
+            let last = self.copysets.last_key_value().map_or(0, |(id, _)| id.get());
+            self.counters.copyset_floor = few(last.max(self.counters.copyset_floor));
+        }
         for (id, copyset) in &mut self.copysets {
             copyset.last_number = few(copyset.last_number);
             self.changed.insert(Key::Copyset(*id));
@@ -213,12 +220,12 @@ impl MetaState {
 
     /// A chunkserver.
     pub fn chunkserver(&self, id: ChunkserverId) -> Option<&Chunkserver> {
-        self.chunkservers.get(&id)
+        self.chunkservers.get(&id).filter(|server| !server.forgotten)
     }
 
     /// All chunkservers, including lost ones.
     pub fn chunkservers(&self) -> impl Iterator<Item = &Chunkserver> {
-        self.chunkservers.values()
+        self.chunkservers.values().filter(|server| !server.forgotten)
     }
 
     /// A copyset.

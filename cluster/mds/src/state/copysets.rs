@@ -1,6 +1,7 @@
 //! Carries out commands about chunkservers and copysets.
 
 use super::MetaState;
+use super::placing::{Change, Reason, forgotten};
 use super::record::{Chunkserver, Copyset, Replacing};
 use super::rows::Key;
 use crate::command::{Answer, LeaderReport, Members, Outcome};
@@ -18,6 +19,7 @@ impl MetaState {
     ) -> Outcome {
         let known = self.chunkservers.values().find(|server| server.store_uuid == store_uuid).map(|s| s.id);
         let id = match known {
+            Some(id) if self.has_forgotten(id) => return Err(forgotten(id)),
             Some(id) => id,
             None => {
                 self.counters.last_chunkserver += 1;
@@ -33,10 +35,8 @@ impl MetaState {
         let server = self.chunkservers.entry(id).or_insert_with(|| Chunkserver {
             id,
             store_uuid: store_uuid.to_owned(),
-            address: None,
-            zone: String::new(),
-            gone: false,
             registered_ms: now_ms,
+            ..Chunkserver::default()
         });
         server.address = Some(address.to_owned());
         server.zone = zone.to_owned();
@@ -68,8 +68,8 @@ impl MetaState {
             store_uuid: store_uuid.to_owned(),
             address: Some(address.to_owned()),
             zone: zone.to_owned(),
-            gone: false,
             registered_ms: now_ms,
+            ..Chunkserver::default()
         };
         self.chunkservers.insert(id, server);
         self.changed.insert(Key::Chunkserver(id));
@@ -81,6 +81,7 @@ impl MetaState {
             return Err(Refusal::not_found(format!("no such chunkserver: id={id}")));
         };
         server.gone = true;
+        self.places.version += 1;
         self.changed.insert(Key::Chunkserver(id));
         Ok(Answer::Done)
     }
@@ -116,6 +117,7 @@ impl MetaState {
     /// Removes an address from all chunkservers except `id`. That does not declare any of them lost: an address does not identify a
     /// chunkserver, and the previous disk may return.
     fn leave_address(&mut self, address: &str, id: ChunkserverId) {
+        self.places.version += 1;
         for server in self.chunkservers.values_mut() {
             if server.id != id && server.address.as_deref() == Some(address) {
                 server.address = None;
@@ -124,38 +126,31 @@ impl MetaState {
         }
     }
 
-    pub(super) fn create_copysets(&mut self, copysets: &[Members]) -> Outcome {
-        if !self.copysets.is_empty() {
+    pub(super) fn add_copysets(&mut self, existing: usize, copysets: &[Members]) -> Outcome {
+        if self.copysets.len() != existing {
             return Err(Refusal::conflict(format!("copysets exist already: count={}", self.copysets.len())));
         }
         for member in copysets.iter().flat_map(|members| &members.0) {
-            if !self.chunkservers.contains_key(member) {
+            if self.chunkserver(*member).is_none() {
                 return Err(Refusal::internal(format!("no such chunkserver: id={member}")));
             }
         }
-        for (number, Members(members)) in (1..).zip(copysets) {
-            let id = CopysetId::new(number);
-            let row = Copyset {
-                replicas: members.iter().map(|member| ReplicaId::new(*member, 0)).collect(),
-                last_number: 0,
-                led: false,
-                term: 0,
-                index: 0,
-                replacing: None,
-                chunks: 0,
-            };
-            self.copysets.insert(id, row);
-            self.changed.insert(Key::Copyset(id));
+        let last = self.copysets.last_key_value().map_or(0, |(id, _)| id.get());
+        // Chunkservers may hold copysets that were created after the backup that was restored.
+        let last = last.max(self.counters.copyset_floor);
+        for (number, Members(members)) in (last + 1..).zip(copysets) {
+            let replicas = members.iter().map(|member| ReplicaId::new(*member, 0)).collect();
+            self.put_copyset(CopysetId::new(number), Copyset { replicas, ..Copyset::default() });
         }
         Ok(Answer::Done)
     }
 
     pub(super) fn copysets_reported(&mut self, reports: &[LeaderReport]) -> Outcome {
         for report in reports {
-            if let Some(copyset) = self.copysets.get_mut(&report.copyset)
+            if let Some(mut copyset) = self.copysets.get(&report.copyset).cloned()
                 && copyset.take(report)
             {
-                self.changed.insert(Key::Copyset(report.copyset));
+                self.put_copyset(report.copyset, copyset);
             }
         }
         Ok(Answer::Done)
@@ -168,12 +163,12 @@ impl MetaState {
         remove: ChunkserverId,
     ) -> Outcome {
         let newcomer_usable = self.chunkservers.get(&add).is_some_and(|server| !server.gone);
-        let Some(copyset) = self.copysets.get_mut(&id) else {
+        let Some(mut copyset) = self.copysets.get(&id).cloned() else {
             return Err(Refusal::not_found(format!("no such copyset: copyset={id}")));
         };
         let leaves = copyset.replicas.iter().copied().find(|replica| replica.chunkserver() == remove);
         let fits = copyset.led
-            && copyset.replacing.is_none()
+            && copyset.change().is_none()
             && leaves.is_some()
             && (add == remove || !copyset.servers().contains(&add))
             && newcomer_usable;
@@ -184,24 +179,34 @@ impl MetaState {
         };
         copyset.last_number += 1;
         copyset.replacing = Some(Replacing { add: ReplicaId::new(add, copyset.last_number), remove: leaves });
-        self.changed.insert(Key::Copyset(id));
+        self.put_copyset(id, copyset);
         Ok(Answer::Done)
     }
 
     pub(super) fn abort_replace(&mut self, id: CopysetId, add: ChunkserverId) -> Outcome {
-        if let Some(copyset) = self.copysets.get_mut(&id)
+        if let Some(mut copyset) = self.copysets.get(&id).cloned()
             && let Some(replacing) = copyset.replacing
             && replacing.add.chunkserver() == add
             && !copyset.replicas.contains(&replacing.add)
         {
             copyset.replacing = None;
-            self.changed.insert(Key::Copyset(id));
+            self.put_copyset(id, copyset);
         }
         Ok(Answer::Done)
     }
 }
 
 impl Copyset {
+    /// The change of its members that is under way.
+    pub fn change(&self) -> Option<Change> {
+        let repair = |Replacing { add, remove }| Change {
+            add: vec![add],
+            remove: vec![remove],
+            reason: Reason::Repair,
+        };
+        self.changing.clone().or_else(|| self.replacing.map(repair))
+    }
+
     /// Whether a leader's report contains something new.
     pub fn news_in(&self, report: &LeaderReport) -> bool {
         self.clone().take(report)
@@ -218,11 +223,12 @@ impl Copyset {
         servers
     }
 
-    /// All replicas that should exist now: the members, and one that is being added. A replica that is being removed stays a member until a
+    /// All replicas that should exist now: the members, and those that are being added. A replica that is being removed stays a member until a
     /// leader reports otherwise.
     pub fn holders(&self) -> impl Iterator<Item = ReplicaId> {
-        let newcomer = self.replacing.map(|replacing| replacing.add);
-        self.replicas.iter().copied().chain(newcomer.filter(|add| !self.replicas.contains(add)))
+        let added = self.changing.iter().flat_map(|change| change.add.iter().copied());
+        let newcomers = added.chain(self.replacing.map(|replacing| replacing.add));
+        self.replicas.iter().copied().chain(newcomers.filter(|add| !self.replicas.contains(add)))
     }
 
     /// Whether a replica was a member and has been removed for good; its id is never used again. `learners` are those that the copyset's
@@ -248,11 +254,13 @@ impl Copyset {
             self.replicas.clone_from(&report.members);
             changed = true;
         }
-        let done = |replacing: Replacing| {
-            self.replicas.contains(&replacing.add) && !self.replicas.contains(&replacing.remove)
-        };
-        if self.replacing.is_some_and(done) {
-            self.replacing = None;
+        let votes = |replica| self.replicas.contains(replica);
+        let change = self.change();
+        if change
+            .as_ref()
+            .is_some_and(|change| change.add.iter().all(votes) && !change.remove.iter().any(votes))
+        {
+            (self.replacing, self.changing) = (None, None);
             changed = true;
         }
         if changed {

@@ -33,6 +33,9 @@ pub struct Counters {
     /// New sessions get higher epochs than this. Other volumes may have had any lower epoch between the backup and its restore.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch_floor: u64,
+    /// New copysets get higher ids than this, for the same reason. 0 before format 5.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub copyset_floor: u32,
     /// The cluster's level.
     #[serde(default, with = "id", skip_serializing_if = "is_first")]
     pub level: Level,
@@ -45,8 +48,8 @@ fn is_first(level: &Level) -> bool {
     *level == Level::FIRST
 }
 
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
+    *number == N::default()
 }
 
 /// A volume.
@@ -140,7 +143,7 @@ pub struct Session {
 }
 
 /// A chunkserver.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunkserver {
     /// Its id.
     #[serde(with = "id")]
@@ -155,10 +158,25 @@ pub struct Chunkserver {
     pub gone: bool,
     /// When it first registered; wall clock, milliseconds since 1970.
     pub registered_ms: u64,
+    /// Its replicas are moved away. This field and the following ones are not set before format 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub draining: bool,
+    /// Until then it leads nothing, and is not rebuilt if it is silent. Wall clock; 0: no maintenance.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub maintained_until_ms: u64,
+    /// When it was last heard, if it is down. Wall clock; 0: it is up.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub silent_since_ms: u64,
+    /// It had no room for another chunk when it last reported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
+    /// An operator has removed it. The row only stays so that the store is refused if it calls again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forgotten: bool,
 }
 
 /// A copyset.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copyset {
     /// The raft voters that a leader reported last, or the initial ones. The first of these bootstraps the group.
     #[serde(with = "ids", rename = "members")]
@@ -174,6 +192,9 @@ pub struct Copyset {
     pub index: u64,
     /// The replacement in progress. Stored here so that a restarted metadata server still assigns the new replica.
     pub replacing: Option<Replacing>,
+    /// Takes the place of `replacing` from format 5 on. [`Copyset::change`] reads both.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changing: Option<super::placing::Change>,
     /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted when the state is loaded.
     #[serde(skip)]
     pub chunks: u64,

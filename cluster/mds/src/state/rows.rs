@@ -114,6 +114,7 @@ impl MetaState {
     }
 
     fn derive(&mut self) -> Result<(), String> {
+        self.index_places();
         for volume in self.volumes.values() {
             // Counters of format 1 do not contain it.
             self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());
