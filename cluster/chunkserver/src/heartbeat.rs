@@ -1,12 +1,14 @@
 //! The heartbeat: reports to the metadata server, and carries out the orders that come back.
 //!
 //! [`Heartbeat::run`] loops from start to shutdown. [`messages`] has the reports and orders, [`transport`] sends them,
-//! [`book`] stores what the metadata server has told. Must not know: generated types, chunk files.
+//! [`book`] stores what the metadata server has told, [`usage`] keeps reports short. Must not know: generated types, chunk files.
 //! Replicas serve without it. While no metadata server answers, no replica is created, moved or deleted.
 
 pub mod book;
 pub mod messages;
 pub mod transport;
+mod unit;
+pub mod usage;
 
 use crate::command::Command;
 use crate::copyset::{Copyset, ServerState, chunkserver_of, node_of};
@@ -17,7 +19,7 @@ use crate::store::threads::will_wait;
 use crate::strangers::Strangers;
 use book::{Place, Revision, resolve, save};
 use bytes::Bytes;
-use messages::{Assignment, CopysetReport, Operator, Orders, Report};
+use messages::{Assignment, CopysetReport, Digests, Operator, Orders, Report};
 use spline_raft::{Group, NodeId, RaftError, Role};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
@@ -27,12 +29,17 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::{MdsClient, MdsError};
+use usage::{Reported, Usage};
 
 /// The allowed interval between heartbeats. The metadata server chooses one.
 const INTERVAL: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(10);
+/// The pause after a heartbeat that nobody answered grows by this much each time, up to the interval. Usually a new metadata leader is
+/// being elected, and it knows nothing of this server before its report.
+const RETRY_STEP: Duration = Duration::from_millis(50);
 /// A removed replica is deleted once it has heard from no leader for this long. A leader that still talks to it relies on it.
 const UNHEARD_FOR: Duration = Duration::from_secs(10);
 /// How often the revision of the metadata is saved if nothing else has changed.
@@ -98,38 +105,55 @@ struct Memory {
     book: Vec<Place>,
     /// The revision of the metadata that was saved last, and when.
     kept: Option<(Revision, Instant)>,
-    silent: bool,
+    assignments: Arc<[Assignment]>,
+    digests: Digests,
+    usage: Reported,
+    unit: String,
+    /// A heartbeat of this process was answered.
+    was_answered: bool,
+    /// Heartbeats in a row that have failed.
+    failures: u32,
+    /// Ends the pause when a change of members or leader is done, because the next change waits for that report.
+    changed: Arc<Notify>,
 }
 
 impl Heartbeat {
     /// Sends heartbeats until `stop`.
     pub async fn run(self, mut mds: MdsClient) {
-        let mut memory = Memory::default();
+        let mut memory = Memory { unit: unit::own(), ..Memory::default() };
+        let started = Instant::now();
         let mut interval = Duration::from_secs(1);
         loop {
-            let report = self.report(&memory);
-            tokio::select! {
+            let mut report = self.report(&memory, started.elapsed());
+            memory.usage.shorten(&mut report.copysets);
+            let pause = tokio::select! {
                 () = self.stop.cancelled() => return,
                 answer = mds.heartbeat(report) => match answer {
                     Ok(orders) => {
-                        if std::mem::take(&mut memory.silent) {
+                        if std::mem::take(&mut memory.failures) > 0 {
                             tracing::info!("metadata server answers again");
                         }
                         interval = orders.interval.clamp(*INTERVAL.start(), *INTERVAL.end());
                         self.carry_out(&mut memory, orders, mds.seen()).await;
+                        interval
                     }
                     Err(error) => {
                         self.metrics.heartbeat_failures.inc();
-                        memory.silent = true;
-                        self.tell(&error);
+                        memory.failures = memory.failures.saturating_add(1);
+                        let pause = retry_after(&error, memory.failures, interval);
+                        if memory.failures == 1 || pause == interval {
+                            self.tell(&error);
+                        }
+                        pause
                     }
                 },
-            }
+            };
             self.relieve(&mut memory);
             self.step_aside(&memory);
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(interval) => {}
+                () = tokio::time::sleep(pause) => {}
+                () = memory.changed.notified() => tokio::time::sleep(*INTERVAL.start()).await,
             }
         }
     }
@@ -151,7 +175,7 @@ impl Heartbeat {
         }
     }
 
-    fn report(&self, memory: &Memory) -> Report {
+    fn report(&self, memory: &Memory, running: Duration) -> Report {
         let disk = self.copysets.disk();
         let usage = disk.slabs.usage();
         let full = disk.slabs.full();
@@ -180,6 +204,10 @@ impl Heartbeat {
             refusals: self.strangers.lately(Instant::now()),
             address: self.address.to_string(),
             zone: self.zone.clone(),
+            digests: memory.digests,
+            is_first: !memory.was_answered,
+            running,
+            unit: memory.unit.clone(),
             capacity: usage.capacity,
             used: usage.used,
             full,
@@ -198,7 +226,15 @@ impl Heartbeat {
 
     async fn carry_out(&self, memory: &mut Memory, orders: Orders, seen: Revision) {
         self.server.full.store(Arc::new(orders.full));
-        if orders.book != memory.book {
+        memory.was_answered = true;
+        let had = std::mem::replace(&mut memory.digests, orders.digests);
+        // An older metadata server sends everything, and takes all usage for the whole.
+        let is_older = orders.digests == Digests::default();
+        memory.usage.forget(|id| is_older || orders.usage_wanted.contains(id));
+        if is_older || orders.digests.assignments != had.assignments {
+            memory.assignments = orders.assignments.into();
+        }
+        if (is_older || orders.digests.book != had.book) && orders.book != memory.book {
             let book = will_wait(|| resolve(&orders.book));
             self.server.book.store(Arc::new(book.clone()));
             self.copysets.host().set_addresses(book);
@@ -230,7 +266,7 @@ impl Heartbeat {
         self.remove(memory, &orders.removed);
         self.copysets.retire_damaged().await;
         memory.absent.clear();
-        for assignment in &orders.assignments {
+        for assignment in Arc::clone(&memory.assignments).iter() {
             self.assign(memory, assignment).await;
         }
         for (id, replica) in self.copysets.unlogged() {
@@ -339,7 +375,7 @@ impl Heartbeat {
     }
 
     /// Removes members without a vote that no order adds any more: the replacement was given up, perhaps while another
-    /// replica led.
+    /// replica led. Completes changes of voters that such a leader left half done.
     fn drop_forsaken(&self, memory: &mut Memory, operators: &[Operator]) {
         let mut forsaken = HashMap::new();
         for (id, copyset) in self.copysets.all() {
@@ -347,9 +383,17 @@ impl Heartbeat {
             if status.role != Role::Leader {
                 continue;
             }
+            if status.is_joint {
+                self.change(memory, id, Work::Members, "complete a change", |group: Group| async move {
+                    group.change_members(&[], &[]).await
+                });
+                continue;
+            }
             let is_ordered = |learner: &NodeId| {
                 operators.iter().any(|operator| match operator {
-                    Operator::Replace { copyset, add, .. } => *copyset == id && node_of(*add) == *learner,
+                    Operator::ChangeMembers { copyset, add, .. } => {
+                        *copyset == id && add.iter().any(|new| node_of(*new) == *learner)
+                    }
                     Operator::Transfer { .. } => false,
                 })
             };
@@ -382,10 +426,15 @@ impl Heartbeat {
 
     fn operate(&self, memory: &Memory, operator: Operator) {
         match operator {
-            Operator::Replace { copyset, add, remove } => {
-                self.change(memory, copyset, Work::Members, "replace peer", move |group: Group| async move {
-                    group.change_members(&[node_of(add)], &[node_of(remove)]).await
-                });
+            Operator::ChangeMembers { copyset, add, remove } => {
+                let [add, remove] = [add, remove].map(|ids| ids.into_iter().map(node_of).collect::<Vec<_>>());
+                self.change(
+                    memory,
+                    copyset,
+                    Work::Members,
+                    "change members",
+                    move |group: Group| async move { group.change_members(&add, &remove).await },
+                );
             }
             Operator::Transfer { copyset, to } => {
                 self.change(
@@ -438,12 +487,17 @@ impl Heartbeat {
             return;
         }
         let busy = Arc::clone(&memory.busy);
+        let changed = Arc::clone(&memory.changed);
         self.tasks.spawn(async move {
-            match work(copyset.group().clone()).await {
+            let outcome = work(copyset.group().clone()).await;
+            match &outcome {
                 Ok(()) => tracing::info!(copyset = %id, what, "copyset changed"),
                 Err(error) => tracing::warn!(copyset = %id, what, %error, "copyset could not be changed yet"),
             }
             busy.lock().expect("no panic under the lock").remove(&(id, kind));
+            if outcome.is_ok() && kind == Work::Members {
+                changed.notify_one();
+            }
         });
     }
 
@@ -484,6 +538,14 @@ impl Heartbeat {
     }
 }
 
+/// The pause after so many failed heartbeats in a row. A refusal lasts until a person acts.
+fn retry_after(error: &MdsError, failures: u32, interval: Duration) -> Duration {
+    match error {
+        MdsError::Unavailable(_) => RETRY_STEP.saturating_mul(failures).min(interval),
+        MdsError::Refused(_) | MdsError::OtherCluster { .. } => interval,
+    }
+}
+
 fn report_of(id: CopysetId, copyset: &Copyset, reclaims: Option<&BTreeSet<VolumeId>>) -> CopysetReport {
     let status = copyset.group().status();
     let index = |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
@@ -501,13 +563,29 @@ fn report_of(id: CopysetId, copyset: &Copyset, reclaims: Option<&BTreeSet<Volume
         let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| ReplicaId::from_raw(node.0)).collect();
         let shared = copyset.shared();
         let fence = shared.fence.read().expect("no panic under the lock");
-        if status.is_settled {
+        if status.is_settled && !status.is_joint {
             report.members = ids(status.voters);
             report.learners = ids(status.learners);
         }
-        report.usage = shared.store.usage();
+        report.usage = Usage::whole(shared.store.usage());
+        report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());
+        report.copied = copyset.group().copied_bytes();
         let asked = reclaims.into_iter().flatten().copied();
         report.reclaimed = asked.filter(|volume| fence.is_deleted(*volume)).collect();
     }
     report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unanswered_heartbeat_is_repeated_soon_and_a_refused_one_is_not() {
+        let (interval, silence) = (Duration::from_secs(1), MdsError::Unavailable(String::new()));
+        let pauses =
+            [1, 2, 5, u32::MAX].map(|failures| retry_after(&silence, failures, interval).as_millis());
+        assert_eq!(pauses, [50, 100, 250, 1000]);
+        assert_eq!(retry_after(&MdsError::Refused(String::new()), 1, interval), interval);
+    }
 }

@@ -7,6 +7,7 @@
 //! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats, [`upgrade`] raises the cluster's level,
 //! [`scrub`] follows a check of all disks.
 
+pub mod counts;
 pub mod orders;
 pub mod registration;
 pub mod scrub;
@@ -24,7 +25,7 @@ use crate::state::MetaState;
 use crate::state::record::Copyset;
 use crate::topology::{Heartbeat, ReplicaReport, Topology};
 use crate::volume::no_such_volume;
-use orders::Orders;
+use orders::{Digests, Orders};
 use registration::{Caller, Registration, admit, check_address, check_text, is_free};
 use scrub::{RATE_MIN, Report, Scrubs, Stage};
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId, VolumeName};
@@ -50,6 +51,8 @@ pub struct Reporter {
     pub level: Level,
     /// How far it has come with the check of its disk. `None` for a build that can not check.
     pub scrub: Option<Report>,
+    /// The lists that it has.
+    pub has: Digests,
 }
 
 /// The operations on chunkservers and copysets.
@@ -118,7 +121,7 @@ impl Cluster {
     /// `NotFound` for an unknown id. `Precondition` if the id belongs to another store, or if the address is new and other hosts can not
     /// reach it or another chunkserver may still use it.
     pub async fn heartbeat(&self, from: Reporter, mut heartbeat: Heartbeat) -> Result<Orders, Refusal> {
-        let Reporter { id, ref store_uuid, ref address, ref zone, caller, seen, level, scrub } = from;
+        let Reporter { id, ref store_uuid, ref address, ref zone, caller, seen, level, scrub, has } = from;
         self.context.seen(seen)?;
         self.follow_level(level, heartbeat.newest_level).await?;
         let zone = zone.trim();
@@ -180,15 +183,25 @@ impl Cluster {
         }
         // Only a warning, because a metadata server in a container takes its own host for another one.
         heartbeat.misled = caller == Caller::Elsewhere && caller.is_reached_at(address).is_err();
-        let leading: Vec<ReplicaReport> =
-            heartbeat.replicas.iter().filter(|replica| replica.leader).cloned().collect();
+        let counts = &self.context.metrics.heartbeats;
+        let mut leading = Vec::new();
+        for replica in heartbeat.replicas.iter_mut().filter(|replica| replica.leader) {
+            // The usage may be large, and is not logged.
+            let usage = std::mem::take(&mut replica.usage);
+            counts.usage_pairs.inc_by(usage.len() as u64);
+            leading.push(replica.clone());
+            replica.usage = usage;
+        }
         self.context.topology().report(id, heartbeat, Instant::now());
         self.context.has_reported();
         self.learn(&leading).await;
         self.form_copysets().await;
         self.scrubs().report(id, scrub);
         let scrub = self.scrubs().order(id);
-        Ok(Orders { scrub, ..self.orders(id) })
+        let orders = self.orders(id, has);
+        counts.rows.inc_by(orders.rows as u64);
+        counts.listed.inc_by((orders.book.len() + orders.assignments.len()) as u64);
+        Ok(Orders { scrub, ..orders })
     }
 
     /// Removes a chunkserver whose disk an operator has declared lost. Returns in how many copysets it had a replica.
@@ -289,11 +302,11 @@ impl Cluster {
         }
     }
 
-    fn orders(&self, id: ChunkserverId) -> Orders {
+    fn orders(&self, id: ChunkserverId, has: Digests) -> Orders {
         let now = Instant::now();
         self.context.ledger.peek(|state| {
             let topology = self.context.topology();
-            orders::orders(state, &topology, &self.transfers_in_flight(), id, &self.context.config, now)
+            orders::orders(state, &topology, &self.transfers_in_flight(), id, has, &self.context.config, now)
         })
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Called by [`crate::machine`] (applied commands), [`crate::service`] (requests) and [`crate::cluster`] (gauges, on each tick).
 
+use crate::cluster::counts::Counts;
 use crate::command::Outcome;
 use crate::health::{Condition, Warning, Writes};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -68,6 +69,8 @@ pub struct Metrics {
     pub apply: ApplyMetrics,
     /// Number of refused calls that were meant for another cluster.
     pub strangers: Counter,
+    /// What heartbeats cost.
+    pub heartbeats: Counts,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -109,6 +112,7 @@ impl Metrics {
         let metrics = Self {
             apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
             strangers: Counter::default(),
+            heartbeats: Counts::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),
@@ -122,6 +126,11 @@ impl Metrics {
             warnings: Family::default(),
             level: Gauge::default(),
         };
+        registry.register(
+            "spline_warning",
+            "1 for each kind of warning of the cluster",
+            metrics.warnings.clone(),
+        );
         let mds = registry.sub_registry_with_prefix("spline_mds");
         let m = metrics.clone();
         mds.register("commands", "Commands applied, by kind and outcome", m.apply.commands);

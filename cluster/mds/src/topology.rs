@@ -2,8 +2,18 @@
 //!
 //! Called by [`crate::cluster`], which passes the time. Has no side effects. Replicated state has the chunkservers and their copysets; this
 //! module knows which chunkservers are up, which ones lead, and how full they are. Must never know: the log, the network, generated types.
+//!
+//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets, `pace` judges followers, `usage` sums bytes.
 
-use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+mod pace;
+mod replicas;
+mod report;
+mod usage;
+
+pub use replicas::{Held, Leader};
+pub use report::{Heartbeat, ReplicaReport, Unsound};
+
+use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
@@ -17,69 +27,6 @@ const WAITING_FOR: Duration = Duration::from_secs(5);
 /// Most waiting chunkservers that are remembered, because the status names each.
 const WAITING_MAX: usize = 8;
 
-/// One chunkserver's report.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heartbeat {
-    /// Space that its data directory may use, in bytes.
-    pub capacity: u64,
-    /// Space in use, in bytes.
-    pub used: u64,
-    /// It has no room for another chunk.
-    pub full: bool,
-    /// It seems to run on another host than this process, but its address leads each host to itself.
-    pub misled: bool,
-    /// The version of its build.
-    pub version: String,
-    /// The newest level that its build knows.
-    pub newest_level: Level,
-    /// Chunkservers that it can not reach.
-    pub lost_peers: Vec<ChunkserverId>,
-    /// Connections that it refused lately because they were meant for another process.
-    pub refusals: Vec<String>,
-    /// What its checks have found and could not put right.
-    pub unsound: Unsound,
-    /// Its replicas.
-    pub replicas: Vec<ReplicaReport>,
-}
-
-/// What the checks of a chunkserver have found and could not put right.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Unsound {
-    /// Damaged blocks that no other replica could mend.
-    pub blocks: u64,
-    /// Chunks that have other data on another replica.
-    pub chunks: u64,
-    /// It has checked everything since it started.
-    pub is_complete: bool,
-}
-
-/// The report about one replica.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaReport {
-    /// The copyset.
-    pub copyset: CopysetId,
-    /// The replica.
-    pub replica: ReplicaId,
-    /// The replica should exist, but does not.
-    pub lost: bool,
-    /// The replica leads the copyset.
-    pub leader: bool,
-    /// Its raft term.
-    pub term: u64,
-    /// Its applied index.
-    pub applied: u64,
-    /// The committed raft voters. Only from leaders.
-    pub members: Vec<ReplicaId>,
-    /// The committed raft learners. Only from leaders.
-    pub learners: Vec<ReplicaId>,
-    /// Stored bytes of each volume. Only from leaders.
-    pub usage: Vec<(VolumeId, u64)>,
-    /// Deleted volumes of which the copyset has no chunks any more. Only from leaders.
-    pub reclaimed: Vec<VolumeId>,
-    /// The replica has failed, and neither votes nor serves.
-    pub stopped: bool,
-}
-
 /// Whether and since when a chunkserver is up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Liveness {
@@ -89,17 +36,6 @@ pub struct Liveness {
     pub up_since: Instant,
     /// Its last report; `None` if it only registered.
     pub report: Option<Heartbeat>,
-}
-
-/// The leader of a copyset.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leader {
-    /// The chunkserver that leads.
-    pub chunkserver: ChunkserverId,
-    /// The term in which it leads.
-    pub term: u64,
-    /// Its learners; `None` while the members change.
-    pub learners: Option<Vec<ReplicaId>>,
 }
 
 /// Whether a chunkserver is available.
@@ -133,11 +69,14 @@ pub struct Topology {
     leaders: HashMap<CopysetId, Leader>,
     /// When the last leader of a copyset resigned, as long as no new leader has reported.
     resigned: HashMap<CopysetId, Instant>,
-    usage: HashMap<CopysetId, BTreeMap<VolumeId, u64>>,
+    usage: usage::Usage,
+    copies: HashMap<CopysetId, replicas::Copies>,
+    /// Changes for which the schedulers find no place.
+    obstacles: Vec<String>,
     /// Chunkservers that others can not reach: which ones report that, and when this server first heard from the chunkserver afterwards. A
     /// chunkserver that has ended or restarts sends nothing after such a report, or only for a short time.
     missed: BTreeMap<ChunkserverId, BTreeMap<ChunkserverId, Option<Instant>>>,
-    /// The last reported replicas of each chunkserver.
+    /// The last reported replicas of each chunkserver, sorted by copyset.
     held: HashMap<ChunkserverId, Vec<(CopysetId, Held)>>,
     /// When a process of another cluster last called this server.
     stranger: Option<Instant>,
@@ -145,17 +84,6 @@ pub struct Topology {
     waiting: BTreeMap<String, (Instant, String)>,
     /// This server runs on an old copy of the metadata.
     outdated: bool,
-}
-
-/// A replica, as its chunkserver has reported it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// The replica.
-    pub replica: ReplicaId,
-    /// It has failed, and neither votes nor serves.
-    pub stopped: bool,
-    /// It should exist, but does not.
-    pub lost: bool,
 }
 
 impl Topology {
@@ -167,7 +95,9 @@ impl Topology {
             servers: HashMap::new(),
             leaders: HashMap::new(),
             resigned: HashMap::new(),
-            usage: HashMap::new(),
+            usage: usage::Usage::default(),
+            copies: HashMap::new(),
+            obstacles: Vec::new(),
             missed: BTreeMap::new(),
             held: HashMap::new(),
             stranger: None,
@@ -189,15 +119,7 @@ impl Topology {
 
     /// Stores the report of a chunkserver.
     pub fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
-        let mut held = Vec::with_capacity(heartbeat.replicas.len());
-        for replica in std::mem::take(&mut heartbeat.replicas) {
-            let ReplicaReport { replica: which, stopped, lost, .. } = replica;
-            held.push((replica.copyset, Held { replica: which, stopped, lost }));
-            if !lost {
-                self.report_replica(id, replica, now);
-            }
-        }
-        self.held.insert(id, held);
+        self.report_replicas(id, &mut heartbeat, now);
         // A restart makes a chunkserver forget what it has found, but mends nothing.
         if !heartbeat.unsound.is_complete {
             let (before, found) = (self.unsound(id), &mut heartbeat.unsound);
@@ -226,43 +148,24 @@ impl Topology {
         }
     }
 
-    fn report_replica(&mut self, id: ChunkserverId, replica: ReplicaReport, now: Instant) {
-        let known = self.leaders.get(&replica.copyset);
-        if replica.leader {
-            if known.is_some_and(|leader| leader.term > replica.term) {
-                return;
-            }
-            self.usage.insert(replica.copyset, replica.usage.into_iter().collect());
-            let learners = (!replica.members.is_empty()).then_some(replica.learners);
-            let leader = Leader { chunkserver: id, term: replica.term, learners };
-            self.leaders.insert(replica.copyset, leader);
-            self.resigned.remove(&replica.copyset);
-        } else if known.is_some_and(|leader| leader.chunkserver == id && leader.term <= replica.term) {
-            self.leaders.remove(&replica.copyset);
-            self.resigned.insert(replica.copyset, now);
-        }
+    /// The last report of a chunkserver, without its replicas.
+    pub fn last_report(&self, id: ChunkserverId) -> Option<&Heartbeat> {
+        self.servers.get(&id)?.report.as_ref()
     }
 
-    /// Whether the replica of a copyset on this chunkserver has failed, according to its last report.
-    pub fn has_stopped(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
-        self.held(id).any(|(other, held)| other == copyset && held.stopped)
+    /// The newest level that a chunkserver's build knows; the first if it has not reported.
+    pub fn newest_level(&self, id: ChunkserverId) -> Level {
+        self.last_report(id).map_or(Level::FIRST, |report| report.newest_level)
     }
 
-    /// Whether a replica should exist but does not, according to the last report of its chunkserver.
-    pub fn has_lost(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
-        self.held(replica.chunkserver())
-            .any(|(other, held)| other == copyset && held.replica == replica && held.lost)
+    /// Records the changes for which the schedulers find no place, each with the rule that forbids it.
+    pub fn set_obstacles(&mut self, obstacles: Vec<String>) {
+        self.obstacles = obstacles;
     }
 
-    /// Whether a replica takes no part in its copyset, according to the last report of its chunkserver: it does not exist, or has failed.
-    pub fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
-        let is_so = |held: Held| held.replica == replica && (held.lost || held.stopped);
-        self.held(replica.chunkserver()).any(|(other, held)| other == copyset && is_so(held))
-    }
-
-    /// The replicas in the last report of a chunkserver.
-    pub fn held(&self, id: ChunkserverId) -> impl Iterator<Item = (CopysetId, Held)> {
-        self.held.get(&id).into_iter().flatten().copied()
+    /// The changes for which the schedulers find no place.
+    pub fn obstacles(&self) -> &[String] {
+        &self.obstacles
     }
 
     /// Records that a newer state of the metadata exists.
@@ -301,13 +204,13 @@ impl Topology {
 
     /// Connections that a chunkserver refused lately, because they were meant for another process.
     pub fn refusals(&self, id: ChunkserverId) -> &[String] {
-        let report = self.servers.get(&id).and_then(|server| server.report.as_ref());
+        let report = self.last_report(id);
         report.map_or(&[], |report| &report.refusals)
     }
 
     /// What the checks of a chunkserver have found and could not put right.
     pub fn unsound(&self, id: ChunkserverId) -> Unsound {
-        let report = self.servers.get(&id).and_then(|server| server.report.as_ref());
+        let report = self.last_report(id);
         report.map(|report| report.unsound).unwrap_or_default()
     }
 
@@ -347,12 +250,12 @@ impl Topology {
 
     /// Whether a chunkserver has reported that it has no room for another chunk.
     pub fn is_full(&self, id: ChunkserverId) -> bool {
-        self.servers.get(&id).and_then(|server| server.report.as_ref()).is_some_and(|report| report.full)
+        self.last_report(id).is_some_and(|report| report.full)
     }
 
     /// Whether other hosts probably can not reach a chunkserver by the address that it reports.
     pub fn is_misled(&self, id: ChunkserverId) -> bool {
-        self.servers.get(&id).and_then(|server| server.report.as_ref()).is_some_and(|report| report.misled)
+        self.last_report(id).is_some_and(|report| report.misled)
     }
 
     /// Whether `from` can not reach `to`, although `to` has kept reporting here for a while.
@@ -392,18 +295,18 @@ impl Topology {
 
     /// Space that a chunkserver may use, in bytes; 0 if unknown.
     pub fn capacity(&self, id: ChunkserverId) -> u64 {
-        self.servers.get(&id).and_then(|server| server.report.as_ref()).map_or(0, |report| report.capacity)
+        self.last_report(id).map_or(0, |report| report.capacity)
     }
 
     /// Space that a chunkserver has left, in bytes; 0 if unknown.
     pub fn free(&self, id: ChunkserverId) -> u64 {
-        let report = self.servers.get(&id).and_then(|server| server.report.as_ref());
+        let report = self.last_report(id);
         report.map_or(0, |report| report.capacity.saturating_sub(report.used))
     }
 
     /// Stored bytes of a copyset, in one replica.
     pub fn bytes_of(&self, copyset: CopysetId) -> u64 {
-        self.usage.get(&copyset).map_or(0, |volumes| volumes.values().sum())
+        self.usage.of_copyset(copyset)
     }
 
     /// The leader of a copyset, if it is known and up.
@@ -422,109 +325,16 @@ impl Topology {
         self.leaders.get(&copyset).map_or(0, |leader| leader.term)
     }
 
-    /// Stored bytes of each volume, in one replica.
-    pub fn bytes_by_volume(&self) -> HashMap<VolumeId, u64> {
-        let mut sums = HashMap::new();
-        for (volume, bytes) in self.usage.values().flatten() {
-            *sums.entry(*volume).or_insert(0) += bytes;
-        }
-        sums
+    /// Stored bytes of a volume, in one replica.
+    pub fn bytes_of_volume(&self, volume: VolumeId) -> u64 {
+        self.usage.of_volume(volume)
+    }
+
+    /// Whether the leader of a copyset reports changes of a usage that is not known here.
+    pub fn wants_usage(&self, copyset: CopysetId) -> bool {
+        self.usage.is_wanted(copyset)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DOWN_AFTER: Duration = Duration::from_secs(5);
-    const COPYSET: CopysetId = CopysetId::new(1);
-
-    fn id(raw: u32) -> ChunkserverId {
-        ChunkserverId::new(raw)
-    }
-
-    fn heartbeat(leader: bool, term: u64, bytes: u64) -> Heartbeat {
-        let usage = vec![(VolumeId::new(9), bytes)];
-        let replica = ReplicaReport { copyset: COPYSET, leader, term, usage, ..ReplicaReport::default() };
-        Heartbeat { replicas: vec![replica], ..Heartbeat::default() }
-    }
-
-    #[test]
-    fn silence_makes_a_chunkserver_down_and_its_copysets_leaderless() {
-        let start = Instant::now();
-        let mut topology = Topology::new(DOWN_AFTER, start);
-        assert!(!topology.is_up(id(1), start), "never heard");
-        assert_eq!(topology.silent_for(id(1), start + DOWN_AFTER), DOWN_AFTER);
-        topology.report(id(1), heartbeat(true, 1, 10), start);
-        let late = start + DOWN_AFTER;
-        let just_before = late - Duration::from_millis(1);
-        assert!(topology.is_up(id(1), just_before) && topology.leader(COPYSET, just_before).is_some());
-        assert!(!topology.is_up(id(1), late) && topology.leader(COPYSET, late).is_none());
-        assert_eq!(topology.up_for(id(1), just_before), DOWN_AFTER - Duration::from_millis(1));
-        topology.report(id(1), heartbeat(true, 1, 10), late);
-        assert_eq!(topology.up_for(id(1), late), Duration::ZERO, "it was away in between");
-    }
-
-    #[test]
-    fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
-        let start = Instant::now();
-        let mut topology = Topology::new(DOWN_AFTER, start);
-        // Records who reports, whom it can not reach, and when. Returns which chunkservers are out of reach then.
-        let mut say = |from: u32, lost: &[u32], second: u64| {
-            let now = start + Duration::from_secs(second);
-            let lost_peers = lost.iter().copied().map(id).collect();
-            topology.report(id(from), Heartbeat { lost_peers, ..Heartbeat::default() }, now);
-            [1, 2, 3].map(|server| topology.is_out_of_reach(COPYSET, &[1, 2, 3].map(id), id(server), now))
-        };
-        // Chunkserver 2 ends and restarts.
-        say(2, &[], 0);
-        for second in 1..5 {
-            say(1, &[2], second);
-            assert_eq!(say(3, &[2], second), [false; 3], "it has ended");
-        }
-        say(2, &[], 5);
-        say(1, &[2], 5);
-        assert_eq!(say(3, &[2], 5), [false; 3], "the others have not found it yet");
-        // The others never reach it.
-        for second in 6..8 {
-            say(2, &[], second);
-            say(1, &[2], second);
-            assert_eq!(say(3, &[2], second), [false; 3]);
-        }
-        say(2, &[], 8);
-        say(1, &[2], 8);
-        assert_eq!(say(3, &[2], 8), [false, true, false], "it goes on telling");
-        assert_eq!(
-            say(3, &[], 9),
-            [false; 3],
-            "one of two reaches it, so it is unclear which one has failed"
-        );
-        // Chunkserver 1 reaches nobody, but can be reached.
-        for second in 9..13 {
-            say(2, &[], second);
-            say(3, &[], second);
-            assert_eq!(say(1, &[2, 3], second), [false; 3]);
-        }
-        assert_eq!(topology.missed_by(id(2), start + Duration::from_secs(12)), 1);
-        let leads = Heartbeat { lost_peers: vec![id(2)], ..heartbeat(true, 1, 0) };
-        topology.report(id(1), leads, start + Duration::from_secs(13));
-        assert!(topology.is_out_of_reach(COPYSET, &[], id(2), start + Duration::from_secs(13)), "it leads");
-    }
-
-    #[test]
-    fn the_newest_term_leads() {
-        let now = Instant::now();
-        let mut topology = Topology::new(DOWN_AFTER, now);
-        let leader = |topology: &Topology| topology.leader(COPYSET, now).map(|leader| leader.chunkserver);
-        topology.report(id(1), heartbeat(true, 3, 10), now);
-        topology.report(id(2), heartbeat(true, 2, 99), now);
-        assert_eq!(leader(&topology), Some(id(1)), "chunkserver 2 was deposed and does not know it yet");
-        topology.report(id(2), heartbeat(true, 4, 20), now);
-        assert_eq!(leader(&topology), Some(id(2)));
-        topology.report(id(1), heartbeat(false, 4, 0), now);
-        assert_eq!(leader(&topology), Some(id(2)), "a follower's report does not depose the leader");
-        assert_eq!(topology.bytes_by_volume().get(&VolumeId::new(9)), Some(&20));
-        topology.report(id(2), heartbeat(false, 5, 0), now);
-        assert_eq!(leader(&topology), None);
-    }
-}
+mod tests;

@@ -191,10 +191,10 @@ impl Volumes {
     fn complete(&self, rows: Vec<(Volume, u32)>) -> Vec<VolumeInfo> {
         let now = Instant::now();
         let leases = self.context.leases();
-        let bytes = self.context.topology().bytes_by_volume();
+        let topology = self.context.topology();
         let complete = |(volume, segments): (Volume, u32)| VolumeInfo {
             lease_left: leases.left(volume.id, volume.epoch, now),
-            bytes_stored: bytes.get(&volume.id).copied().unwrap_or(0),
+            bytes_stored: topology.bytes_of_volume(volume.id),
             volume,
             segments,
         };

@@ -284,6 +284,39 @@ impl Group {
             .collect()
     }
 
+    /// The members that the log can not bring up to date. They acknowledge nothing until they have a snapshot. Empty unless this
+    /// replica leads.
+    pub fn awaiting_snapshot(&self) -> Vec<NodeId> {
+        let purged = self.member.raft.borrow_watched().purged.map_or(0, |id| id.index);
+        let awaits = |other: &Progress| {
+            other.matched.is_some_and(|has| has < purged) || self.member.receivers.is_sending_to(other.node)
+        };
+        self.progress().into_iter().filter(awaits).map(|other| other.node).collect()
+    }
+
+    /// Bytes of snapshots that this replica has sent since it was started.
+    pub fn copied_bytes(&self) -> u64 {
+        self.member.receivers.copied()
+    }
+
+    /// Completes a half-done change of voters, with the voters that it was meant to have.
+    async fn leave_joint(&self) -> Result<(), RaftError> {
+        let meant = match self
+            .member
+            .raft
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .as_slice()
+        {
+            [_, .., meant] => meant.clone(),
+            _ => return Ok(()),
+        };
+        self.renew_for_change().await?;
+        self.member.replica.change(ChangeMembers::ReplaceAllVoters(meant)).await
+    }
+
     /// Adds a member without a vote. Does not wait until it has caught up.
     ///
     /// # Errors
@@ -302,7 +335,8 @@ impl Group {
 
     /// Adds and removes members. New members first become learners and catch up by log or snapshot; one joint
     /// change then gives them their vote. Returns when all is done, and waits for a new member that can not be
-    /// reached. Parts that are already done are skipped.
+    /// reached. Parts that are already done are skipped. A change that an earlier leader left half done is completed
+    /// first. A leader that removes itself hands over afterwards.
     ///
     /// # Errors
     /// `NotLeader`; `Refused` if another change is under way or no member would be left.
@@ -311,12 +345,18 @@ impl Group {
         if status.role != Role::Leader {
             return Err(RaftError::NotLeader(status.leader));
         }
+        self.leave_joint().await?;
+        let status = self.status();
         if !add.is_empty() {
             self.member.has_grown.store(true, Ordering::Release);
         }
         for node in add.iter().filter(|node| !status.voters.contains(node)) {
             self.renew_for_change().await?;
             self.member.replica.add_learner(node.0).await?;
+            let now = self.status();
+            if !now.learners.contains(node) && !now.voters.contains(node) {
+                return Err(RaftError::Refused(format!("the new member was removed meanwhile, node={node}")));
+            }
         }
         let now = self.status();
         let mut voters: BTreeSet<u64> = now.voters.iter().chain(add).map(|node| node.0).collect();

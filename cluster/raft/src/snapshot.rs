@@ -88,6 +88,8 @@ pub(crate) async fn send(
         }
         let waited = read.elapsed();
         metrics.snapshot_items_sent.inc();
+        metrics.snapshot_bytes_sent.inc_by(data.len() as u64);
+        receivers.count(data.len() as u64);
         sending.sent();
         on_the_way.push(link.call(to, Request::SnapshotItem { session, item, data }, ITEM_LIMIT));
         // Requests of clients use the same connection, and must not queue behind several items.

@@ -3,6 +3,7 @@
 //! Made and read by [`super::Heartbeat`], sent by [`super::transport`]. Plain data. Must not know: generated types.
 
 use super::book::Place;
+use super::usage::Usage;
 use crate::scrub::{Progress, Wanted};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::collections::HashSet;
@@ -35,6 +36,23 @@ pub struct Report {
     pub scrub: Progress,
     /// Its replicas.
     pub copysets: Vec<CopysetReport>,
+    /// Identify the lists that it has, so that they are not sent again.
+    pub digests: Digests,
+    /// No heartbeat of this process was answered yet.
+    pub is_first: bool,
+    /// The age of this process.
+    pub running: Duration,
+    /// Its systemd unit, if it has one.
+    pub unit: String,
+}
+
+/// Numbers by which the metadata server recognises lists that it has sent. 0: none, or a build that always sends them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Digests {
+    /// Of the addresses.
+    pub book: u64,
+    /// Of the assignments.
+    pub assignments: u64,
 }
 
 /// What a chunkserver reports about one replica.
@@ -56,12 +74,16 @@ pub struct CopysetReport {
     pub log_end: u64,
     /// Whether this replica has failed. It then does nothing until the process is restarted.
     pub stopped: bool,
-    /// The voters, if the membership is committed. Only the leader reports this field and the following ones.
+    /// The voters, if the membership is committed and not half changed. Only the leader reports this field and the following ones.
     pub members: Vec<ReplicaId>,
     /// Members without a vote.
     pub learners: Vec<ReplicaId>,
     /// Bytes of chunks by volume.
-    pub usage: Vec<(VolumeId, u64)>,
+    pub usage: Usage,
+    /// Replicas that the log can not bring up to date.
+    pub awaiting_snapshot: Vec<ReplicaId>,
+    /// Bytes of snapshots that this replica has sent.
+    pub copied: u64,
     /// Volumes that this copyset was ordered to remove and that are gone.
     pub reclaimed: Vec<VolumeId>,
 }
@@ -87,6 +109,10 @@ pub struct Orders {
     pub level: Level,
     /// The check of all blocks that an operator has asked for.
     pub scrub: Wanted,
+    /// Identify `book` and `assignments`. A list is left out if the report had its digest.
+    pub digests: Digests,
+    /// Copysets whose usage the next report must have whole.
+    pub usage_wanted: Vec<CopysetId>,
 }
 
 /// A replica that this server should hold.
@@ -105,16 +131,16 @@ pub struct Assignment {
 }
 
 /// A change that the leader of a copyset must make.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operator {
-    /// Add a replica, wait until it has caught up, remove another.
-    Replace {
+    /// Add replicas, wait until they have caught up, remove others.
+    ChangeMembers {
         /// The copyset.
         copyset: CopysetId,
-        /// The new replica.
-        add: ReplicaId,
-        /// The replica to remove.
-        remove: ReplicaId,
+        /// The new replicas.
+        add: Vec<ReplicaId>,
+        /// The replicas to remove.
+        remove: Vec<ReplicaId>,
     },
     /// Hand leadership to another chunkserver.
     Transfer {

@@ -3,7 +3,7 @@
 //! Called by the heartbeat and at the first start. Must not know: the meaning of reports and orders.
 
 use super::book::{Place, Revision};
-use super::messages::{Assignment, CopysetReport, Operator, Orders, Report};
+use super::messages::{Assignment, CopysetReport, Digests, Operator, Orders, Report};
 use crate::identity::Identity;
 use crate::scrub::{Progress, Wanted};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
@@ -207,6 +207,11 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         lost_peers: report.lost_peers.into_iter().map(ChunkserverId::get).collect(),
         store_uuid: report.store_uuid,
         refusals: report.refusals,
+        book_digest: report.digests.book,
+        assignments_digest: report.digests.assignments,
+        first: report.is_first,
+        running_ms: report.running.as_millis() as u64,
+        unit: report.unit,
         level: report.level.get(),
         newest_level: Level::newest().get(),
         scrub: Some(scrub_of(&report.scrub)),
@@ -250,7 +255,12 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
         lost: report.lost,
         members: ids(report.members),
         learners: ids(report.learners),
-        usage: (report.usage.into_iter())
+        awaiting_snapshot: ids(report.awaiting_snapshot),
+        copied_bytes: report.leader.then_some(report.copied),
+        stored_bytes: report.leader.then_some(report.usage.stored),
+        usage_from: report.usage.from,
+        usage_to: report.usage.to,
+        usage: (report.usage.pairs.into_iter())
             .map(|(volume, bytes)| pb::VolumeUsage { volume_id: volume.get(), bytes })
             .collect(),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
@@ -265,12 +275,15 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         members: a.members.into_iter().map(ReplicaId::from_raw).collect(),
         bootstrap: a.bootstrap,
     };
+    let ids = |raw: &[u64]| raw.iter().copied().map(ReplicaId::from_raw).collect();
     let operator = |operator: pb::Operator| {
         let copyset = CopysetId::new(operator.copyset);
         Some(match operator.change? {
             Change::Replace(pb::ReplacePeer { add, remove }) => {
-                let (add, remove) = (ReplicaId::from_raw(add), ReplicaId::from_raw(remove));
-                Operator::Replace { copyset, add, remove }
+                Operator::ChangeMembers { copyset, add: ids(&[add]), remove: ids(&[remove]) }
+            }
+            Change::Members(pb::ChangeMembers { add, remove }) => {
+                Operator::ChangeMembers { copyset, add: ids(&add), remove: ids(&remove) }
             }
             Change::Transfer(pb::TransferLeader { to }) => {
                 Operator::Transfer { copyset, to: ChunkserverId::new(to) }
@@ -279,6 +292,8 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
     };
     Orders {
         interval: Duration::from_millis(reply.interval_ms),
+        digests: Digests { book: reply.book_digest, assignments: reply.assignments_digest },
+        usage_wanted: reply.usage_wanted.into_iter().map(CopysetId::new).collect(),
         book: (reply.chunkservers.into_iter())
             .map(|c| Place { id: c.id, address: c.address, store: c.store_uuid })
             .collect(),

@@ -5,21 +5,47 @@
 use super::scrub::Check;
 use crate::config::Config;
 use crate::state::MetaState;
-use crate::state::record::{Chunkserver, Replacing};
+use crate::state::record::Chunkserver;
 use crate::topology::Topology;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-/// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders.
+/// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders; also while it takes part in a change,
+/// which takes several heartbeats.
 pub const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long after its start a chunkserver may report so often. Copysets without a leader by then will not get one soon.
 const BUSY_LIMIT: Duration = Duration::from_secs(30);
 /// Most reclaims in one answer. The next answer contains further ones.
 const RECLAIMS_MAX: usize = 1000;
+/// A new metadata leader asks for all usage in so many parts, because millions of pairs at once would hold up its other calls.
+const USAGE_PARTS: usize = 4;
+/// The usage of so many copysets is asked for at once in any case.
+const USAGE_WANTED_MIN: usize = 16;
+
+/// Identify the lists that a chunkserver has. They depend only on the content, so they outlast the metadata leader. 0: no list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Digests {
+    /// Of the address book.
+    pub book: u64,
+    /// Of its assignments.
+    pub assignments: u64,
+}
+
+/// A change of members that a copyset's leader must make.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberChange {
+    /// The copyset.
+    pub copyset: CopysetId,
+    /// The new replicas.
+    pub add: Vec<ReplicaId>,
+    /// The replicas that leave when the new ones have caught up.
+    pub remove: Vec<ReplicaId>,
+}
 
 /// A replica that the chunkserver should hold.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Assignment {
     /// The copyset.
     pub copyset: CopysetId,
@@ -44,8 +70,8 @@ pub struct Orders {
     pub assignments: Vec<Assignment>,
     /// Replicas that it has reported and that are no longer members.
     pub removed: Vec<(CopysetId, ReplicaId)>,
-    /// Replacements of replicas in copysets that it leads.
-    pub replacements: Vec<(CopysetId, Replacing)>,
+    /// Changes of members in copysets that it leads.
+    pub changes: Vec<MemberChange>,
     /// Transfers of leadership for copysets that it leads.
     pub transfers: Vec<(CopysetId, ChunkserverId)>,
     /// Deleted volumes whose chunks it must remove from copysets that it leads.
@@ -54,10 +80,16 @@ pub struct Orders {
     pub full: Vec<ChunkserverId>,
     /// The check of its disk that it should make.
     pub scrub: Option<Check>,
+    /// Identify `book` and `assignments`. A list is empty if the chunkserver has it already.
+    pub digests: Digests,
+    /// Copysets whose usage its next report must have whole.
+    pub usage_wanted: Vec<CopysetId>,
+    /// How many rows of the state were looked at for this answer.
+    pub rows: usize,
 }
 
 /// The address and identity of a chunkserver.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
     /// Its id.
     pub id: ChunkserverId,
@@ -73,6 +105,7 @@ pub fn orders(
     topology: &Topology,
     transfers: &BTreeMap<CopysetId, ChunkserverId>,
     id: ChunkserverId,
+    has: Digests,
     config: &Config,
     now: Instant,
 ) -> Orders {
@@ -83,25 +116,30 @@ pub fn orders(
         ..Orders::default()
     };
     let mut waiting = state.copyset_count() == 0;
-    for (copyset, row) in state.copysets() {
-        let joins = |replica| row.replacing.is_some_and(|replacing| replacing.add == replica);
+    let mut led = 0_usize;
+    let mut is_changing = false;
+    for (copyset, row) in state.copysets_of(id) {
+        orders.rows += 1;
+        let leader = topology.leader(copyset, now).map(|leader| leader.chunkserver);
         // If there are two, the older one is being removed.
         let own = row.holders().filter(|holder| holder.chunkserver() == id).max();
         if let Some(replica) = own {
-            orders.assignments.push(Assignment {
-                copyset,
-                replica,
-                joins: joins(replica) && !row.replicas.contains(&replica),
-                members: row.holders().collect(),
-                bootstrap: !row.led,
-            });
-            waiting |= topology.leader(copyset, now).is_none();
+            let joins = !row.replicas.contains(&replica);
+            let members = row.holders().collect();
+            orders.assignments.push(Assignment { copyset, replica, joins, members, bootstrap: !row.led });
+            waiting |= leader.is_none();
+            is_changing |= joins && leader.is_some();
         }
-        if topology.leader(copyset, now).is_none_or(|leader| leader.chunkserver != id) {
+        if leader != Some(id) {
             continue;
         }
-        if let Some(replacing) = row.replacing {
-            orders.replacements.push((copyset, replacing));
+        led += 1;
+        if topology.wants_usage(copyset) {
+            orders.usage_wanted.push(copyset);
+        }
+        if let Some(change) = row.change() {
+            is_changing = true;
+            orders.changes.push(MemberChange { copyset, add: change.add, remove: change.remove });
         } else if let Some(to) = transfers.get(&copyset) {
             orders.transfers.push((copyset, *to));
         }
@@ -115,10 +153,26 @@ pub fn orders(
         row.is_some_and(|(row, learners)| row.has_removed(held.replica, learners))
     });
     orders.removed = removed.map(|(copyset, held)| (copyset, held.replica)).collect();
-    if waiting && topology.up_for(id, now) < BUSY_LIMIT {
+    if is_changing || (waiting && topology.up_for(id, now) < BUSY_LIMIT) {
         orders.interval = BUSY_INTERVAL.min(config.heartbeat);
     }
+    orders.usage_wanted.truncate(led.div_ceil(USAGE_PARTS).max(USAGE_WANTED_MIN));
+    orders.digests = Digests {
+        book: unless_known(&mut orders.book, has.book),
+        assignments: unless_known(&mut orders.assignments, has.assignments),
+    };
     orders
+}
+
+/// Returns the digest of a list, and empties the list if that is the known one. If another build hashes otherwise, it is sent once more.
+fn unless_known<T: Hash>(list: &mut Vec<T>, known: u64) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    list.hash(&mut hasher);
+    let digest = hasher.finish().max(1);
+    if digest == known {
+        list.clear();
+    }
+    digest
 }
 
 /// The addresses of all chunkservers. Omits stores that have lost their address to another one.

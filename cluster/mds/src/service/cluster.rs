@@ -2,7 +2,7 @@
 
 use super::{Service, millis};
 use crate::cluster::Reporter;
-use crate::cluster::orders::{self, Orders, Place};
+use crate::cluster::orders::{self, Digests, MemberChange, Orders, Place};
 use crate::cluster::registration::{Caller, Registration};
 use crate::cluster::scrub::{Check, Report, Stage};
 use crate::config::Config;
@@ -11,12 +11,11 @@ use crate::ledger::Revision;
 use crate::refusal::Refusal;
 use crate::scheduler::view::server_state;
 use crate::state::MetaState;
-use crate::state::record::Replacing;
 use crate::topology::{Heartbeat, ReplicaReport, Topology, Unsound};
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::collections::HashMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
 /// Most refused connections of a chunkserver that the status shows, and the longest text of each. More would not help an operator.
@@ -63,7 +62,10 @@ impl pb::cluster_server::Cluster for Service {
                 full: asked.full,
                 misled: false,
                 unsound: asked.unsound.map(unsound).unwrap_or_default(),
-                version: asked.version,
+                version: legible(asked.version),
+                is_first: asked.first,
+                running: Duration::from_millis(asked.running_ms),
+                unit: legible(asked.unit),
                 newest_level: Level::new(asked.newest_level),
                 lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
                 refusals: asked.refusals.into_iter().take(REFUSALS_MAX).map(legible).collect(),
@@ -79,6 +81,7 @@ impl pb::cluster_server::Cluster for Service {
                 zone: asked.zone,
                 caller,
                 scrub: asked.scrub.map(scrub_report),
+                has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
             };
             let orders = self.cluster.heartbeat(from, heartbeat).await?;
             let now = self.context.ledger.revision();
@@ -236,14 +239,24 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         usage: report.usage.iter().map(|usage| (VolumeId::new(usage.volume_id), usage.bytes)).collect(),
         reclaimed: report.reclaimed_volumes.into_iter().map(VolumeId::new).collect(),
         stopped: report.stopped,
+        usage_from: report.usage_from,
+        usage_to: report.usage_to,
+        stored: report.stored_bytes,
+        awaiting_snapshot: ids(report.awaiting_snapshot),
+        copied: report.copied_bytes,
     }
 }
 
 fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
     let operator = |copyset: CopysetId, change| pb::Operator { copyset: copyset.get(), change: Some(change) };
-    let replacements = orders.replacements.iter().map(|(copyset, Replacing { add, remove })| {
-        let replace = pb::ReplacePeer { add: add.get(), remove: remove.get() };
-        operator(*copyset, pb::operator::Change::Replace(replace))
+    let changes = orders.changes.iter().map(|MemberChange { copyset, add, remove }| {
+        let [add, remove] = [add, remove].map(|ids| ids.iter().map(|id| id.get()).collect::<Vec<_>>());
+        let change = match (add.as_slice(), remove.as_slice()) {
+            // Older builds understand this one.
+            (&[add], &[remove]) => pb::operator::Change::Replace(pb::ReplacePeer { add, remove }),
+            _ => pb::operator::Change::Members(pb::ChangeMembers { add, remove }),
+        };
+        operator(*copyset, change)
     });
     let transfers = orders.transfers.iter().map(|(copyset, to)| {
         operator(*copyset, pb::operator::Change::Transfer(pb::TransferLeader { to: to.get() }))
@@ -254,6 +267,9 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
         .map(|(copyset, replica)| pb::RemovedReplica { copyset: copyset.get(), replica: replica.get() });
     pb::HeartbeatReply {
         interval_ms: millis(orders.interval),
+        book_digest: orders.digests.book,
+        assignments_digest: orders.digests.assignments,
+        usage_wanted: orders.usage_wanted.iter().map(|copyset| copyset.get()).collect(),
         chunkservers: orders.book.into_iter().map(address).collect(),
         assignments: orders
             .assignments
@@ -266,7 +282,7 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
                 bootstrap: assignment.bootstrap,
             })
             .collect(),
-        operators: replacements.chain(transfers).collect(),
+        operators: changes.chain(transfers).collect(),
         removed: removed.collect(),
         reclaims: orders
             .reclaims

@@ -469,7 +469,8 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
     assert_eq!(lab.try_heartbeat(77, 7077, Vec::new()).await, Err(Code::NotFound));
     // A failed replica on a chunkserver that is up.
     let (copyset, member) = (&status.copysets[0], status.copysets[0].members[1]);
-    let replica = |stopped| pb::CopysetReport { id: copyset.id, stopped, ..Default::default() };
+    let replica =
+        |stopped| pb::CopysetReport { id: copyset.id, stopped, applied_index: 1, ..Default::default() };
     lab.heartbeat(member, 7000 + member as u16, vec![replica(true)]).await;
     let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
     let expected = format!("the replica on chunkserver {member} has failed, see its log and restart it");
@@ -665,7 +666,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
                 !reply.chunkservers.iter().any(|server| server.id == 3),
                 "nobody must ask for the old id"
             );
-            break *operator;
+            break operator.clone();
         }
         assert!(start.elapsed() < LIMIT, "no replacement was planned");
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -36,6 +36,8 @@ pub(crate) struct Receivers {
     owed: AtomicU64,
     /// The log is too long to wait for a replica that lacks this entry.
     given_up: AtomicU64,
+    /// Bytes of all items that were sent.
+    copied: AtomicU64,
 }
 
 struct Receiver {
@@ -88,6 +90,21 @@ impl Receivers {
             now < receiver.moved + IDLE_LIMIT
         });
         all.values().map(|receiver| receiver.has).min()
+    }
+
+    /// Whether a transfer to `node` is under way.
+    pub(crate) fn is_sending_to(&self, node: NodeId) -> bool {
+        self.all().get(&node).is_some_and(|receiver| receiver.transfers > 0)
+    }
+
+    /// Counts the bytes of an item.
+    pub(super) fn count(&self, bytes: u64) {
+        self.copied.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Bytes of all items that were sent.
+    pub(crate) fn copied(&self) -> u64 {
+        self.copied.load(Ordering::Relaxed)
     }
 
     /// Notes that entries up to `index` must be purged, whoever still needs them.

@@ -1,0 +1,184 @@
+//! What reports say of copysets: who leads, which members keep up, and how copies get on.
+//!
+//! A part of [`Topology`]. No question about one copyset looks at the others.
+
+use super::pace::Pace;
+use super::{Heartbeat, ReplicaReport, Topology};
+use spline_types::{ChunkserverId, CopysetId, ReplicaId};
+use std::time::{Duration, Instant};
+
+/// A member lags if it is so long behind its leader: longer than a busy disk stalls. Twice `down_after` counts if that is more, because
+/// reports may then be rare.
+const LAG_LIMIT: Duration = Duration::from_secs(10);
+
+/// The leader of a copyset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leader {
+    /// The chunkserver that leads.
+    pub chunkserver: ChunkserverId,
+    /// The term in which it leads.
+    pub term: u64,
+    /// Its learners; `None` while the members change.
+    pub learners: Option<Vec<ReplicaId>>,
+    /// The voters that were last reported as committed.
+    voters: Vec<ReplicaId>,
+    applied: u64,
+    awaiting_snapshot: Vec<ReplicaId>,
+    /// Its own count of the bytes that it has sent in snapshots.
+    copied: Option<u64>,
+}
+
+/// A replica, as its chunkserver has reported it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Held {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// It has failed, and neither votes nor serves.
+    pub stopped: bool,
+    /// It should exist, but does not.
+    pub lost: bool,
+    applied: u64,
+    pace: Pace,
+}
+
+/// How the copies of one copyset get on.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Copies {
+    /// Grows with each sign of progress.
+    steps: u64,
+    /// Bytes that were sent to the replicas that are being filled now.
+    bytes: u64,
+}
+
+impl Topology {
+    /// Takes the replicas out of a heartbeat. The chunkserver's report before it is still stored.
+    pub(super) fn report_replicas(&mut self, id: ChunkserverId, heartbeat: &mut Heartbeat, now: Instant) {
+        let was_away = heartbeat.is_first || (self.servers.contains_key(&id) && !self.is_up(id, now));
+        let has_grown = self.last_report(id).is_some_and(|before| heartbeat.used > before.used);
+        let mut held = Vec::with_capacity(heartbeat.replicas.len());
+        for report in std::mem::take(&mut heartbeat.replicas) {
+            let ReplicaReport { copyset, replica, stopped, lost, applied, .. } = report;
+            if !lost {
+                self.report_role(id, report, now);
+            }
+            let before = self.held_of(copyset, id).find(|held| held.replica == replica);
+            // An older build does not say that it has restarted, but it applies its log again.
+            let mut pace = match was_away || before.is_some_and(|before| applied < before.applied) {
+                true => Pace::BEHIND,
+                false => before.map(|before| before.pace).unwrap_or_default(),
+            };
+            if let Some(leader) = self.leaders.get(&copyset) {
+                let is_learner = leader.learners.iter().flatten().any(|learner| *learner == replica);
+                // An older leader does not count what it sends. Then only the receiver's disk tells.
+                let moves = before.is_some_and(|before| applied > before.applied)
+                    || (has_grown && leader.copied.is_none());
+                if is_learner && moves {
+                    self.copies.entry(copyset).or_default().steps += 1;
+                }
+                pace = leader.judge(pace, replica, applied, LAG_LIMIT.max(2 * self.down_after), now);
+            }
+            held.push((copyset, Held { replica, stopped, lost, applied, pace }));
+        }
+        held.sort_by_key(|(copyset, _)| *copyset);
+        self.held.insert(id, held);
+    }
+
+    fn report_role(&mut self, id: ChunkserverId, mut report: ReplicaReport, now: Instant) {
+        let ReplicaReport { copyset, term, applied, copied, .. } = report;
+        let known = self.leaders.get(&copyset);
+        if known.is_some_and(|leader| leader.term > term) {
+            return;
+        }
+        if !report.leader {
+            if known.is_some_and(|leader| leader.chunkserver == id) {
+                self.leaders.remove(&copyset);
+                self.resigned.insert(copyset, now);
+            }
+            return;
+        }
+        self.usage.take(&mut report);
+        let ReplicaReport { members, learners, awaiting_snapshot, .. } = report;
+        let counted = known.filter(|leader| leader.term == term).and_then(|leader| leader.copied);
+        let sent = copied.zip(counted).map_or(0, |(now, before)| now.saturating_sub(before));
+        let is_over = !members.is_empty() && learners.is_empty() && awaiting_snapshot.is_empty();
+        let copies = self.copies.entry(copyset).or_default();
+        copies.steps += u64::from(sent > 0);
+        copies.bytes = if is_over { 0 } else { copies.bytes.saturating_add(sent) };
+        let (voters, learners) = match members.is_empty() {
+            true => (known.map(|leader| leader.voters.clone()).unwrap_or_default(), None),
+            false => (members, Some(learners)),
+        };
+        self.leaders.insert(
+            copyset,
+            Leader { chunkserver: id, term, learners, voters, applied, awaiting_snapshot, copied },
+        );
+        self.resigned.remove(&copyset);
+    }
+
+    /// Whether the member of a copyset on this chunkserver awaits a snapshot, is far behind its leader, or has not caught up since it
+    /// was away.
+    pub fn lags(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+        let is_behind = self.held_of(copyset, id).map(|held| held.pace.is_behind()).max();
+        // A process learns from its first answer which replicas it lacks.
+        is_behind.unwrap_or_else(|| self.last_report(id).is_some_and(|report| report.is_first))
+            || self.awaits_snapshot(copyset, id)
+    }
+
+    /// Whether the replica on this chunkserver can acknowledge nothing until it has a snapshot.
+    pub fn awaits_snapshot(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+        self.leaders
+            .get(&copyset)
+            .is_some_and(|leader| leader.awaiting_snapshot.iter().any(|replica| replica.chunkserver() == id))
+    }
+
+    /// A number that grows while new replicas of a copyset are being filled.
+    pub fn copied(&self, copyset: CopysetId) -> u64 {
+        self.copies.get(&copyset).map_or(0, |copies| copies.steps)
+    }
+
+    /// Bytes that the replicas which are being filled now have got.
+    pub fn copied_bytes(&self, copyset: CopysetId) -> u64 {
+        self.copies.get(&copyset).map_or(0, |copies| copies.bytes)
+    }
+
+    /// Whether the replica of a copyset on this chunkserver has failed, according to its last report.
+    pub fn has_stopped(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+        self.held_of(copyset, id).any(|held| held.stopped)
+    }
+
+    /// Whether a replica should exist but does not, according to the last report of its chunkserver.
+    pub fn has_lost(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
+        self.held_of(copyset, replica.chunkserver()).any(|held| held.replica == replica && held.lost)
+    }
+
+    /// Whether a replica takes no part in its copyset, according to the last report of its chunkserver: it does not exist, or has failed.
+    pub fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
+        let is_so = |held: Held| held.replica == replica && (held.lost || held.stopped);
+        self.held_of(copyset, replica.chunkserver()).any(is_so)
+    }
+
+    /// The replicas in the last report of a chunkserver.
+    pub fn held(&self, id: ChunkserverId) -> impl Iterator<Item = (CopysetId, Held)> {
+        self.held.get(&id).into_iter().flatten().copied()
+    }
+
+    /// The replicas of one copyset on a chunkserver: two if one is to replace the other.
+    fn held_of(&self, copyset: CopysetId, id: ChunkserverId) -> impl Iterator<Item = Held> {
+        let all = self.held.get(&id).map_or(&[][..], Vec::as_slice);
+        let from = all.partition_point(|(other, _)| *other < copyset);
+        all[from..].iter().take_while(move |(other, _)| *other == copyset).map(|(_, held)| *held)
+    }
+}
+
+impl Leader {
+    /// The pace of a replica that has reported.
+    fn judge(&self, pace: Pace, replica: ReplicaId, applied: u64, limit: Duration, now: Instant) -> Pace {
+        if !self.voters.is_empty() && !self.voters.contains(&replica) {
+            Pace::LEVEL
+        } else if self.awaiting_snapshot.contains(&replica) {
+            Pace::BEHIND
+        } else {
+            pace.step(applied, self.applied, limit, now)
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! What a chunkserver says in a heartbeat. Plain data, made by [`crate::service`].
+
+use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+use std::time::Duration;
+
+/// One chunkserver's report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Heartbeat {
+    /// Space that its data directory may use, in bytes.
+    pub capacity: u64,
+    /// Space in use, in bytes.
+    pub used: u64,
+    /// It has no room for another chunk.
+    pub full: bool,
+    /// It seems to run on another host than this process, but its address leads each host to itself.
+    pub misled: bool,
+    /// The version of its build.
+    pub version: String,
+    /// The newest level that its build knows.
+    pub newest_level: Level,
+    /// Chunkservers that it can not reach.
+    pub lost_peers: Vec<ChunkserverId>,
+    /// Connections that it refused lately because they were meant for another process.
+    pub refusals: Vec<String>,
+    /// What its checks have found and could not put right.
+    pub unsound: Unsound,
+    /// Its replicas.
+    pub replicas: Vec<ReplicaReport>,
+    /// No earlier report of its process was answered.
+    pub is_first: bool,
+    /// The age of its process; zero for an older build.
+    pub running: Duration,
+    /// Its systemd unit, if it has told one.
+    pub unit: String,
+}
+
+/// What the checks of a chunkserver have found and could not put right.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Unsound {
+    /// Damaged blocks that no other replica could mend.
+    pub blocks: u64,
+    /// Chunks that have other data on another replica.
+    pub chunks: u64,
+    /// It has checked everything since it started.
+    pub is_complete: bool,
+}
+
+/// The report about one replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// The copyset.
+    pub copyset: CopysetId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The replica should exist, but does not.
+    pub lost: bool,
+    /// The replica leads the copyset.
+    pub leader: bool,
+    /// Its raft term.
+    pub term: u64,
+    /// Its applied index.
+    pub applied: u64,
+    /// The committed raft voters. Only from leaders.
+    pub members: Vec<ReplicaId>,
+    /// The committed raft learners. Only from leaders.
+    pub learners: Vec<ReplicaId>,
+    /// Stored bytes of each volume. Only from leaders.
+    pub usage: Vec<(VolumeId, u64)>,
+    /// The version that `usage` changes; 0 if it is the whole.
+    pub usage_from: u64,
+    /// The version that results.
+    pub usage_to: u64,
+    /// Stored bytes of all volumes. Only from leaders of newer builds, like the next two.
+    pub stored: Option<u64>,
+    /// Replicas that the log can not bring up to date.
+    pub awaiting_snapshot: Vec<ReplicaId>,
+    /// Bytes of snapshots that it has sent.
+    pub copied: Option<u64>,
+    /// Deleted volumes of which the copyset has no chunks any more. Only from leaders.
+    pub reclaimed: Vec<VolumeId>,
+    /// The replica has failed, and neither votes nor serves.
+    pub stopped: bool,
+}

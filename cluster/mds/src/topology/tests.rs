@@ -1,0 +1,89 @@
+use super::*;
+
+const DOWN_AFTER: Duration = Duration::from_secs(5);
+const COPYSET: CopysetId = CopysetId::new(1);
+
+fn id(raw: u32) -> ChunkserverId {
+    ChunkserverId::new(raw)
+}
+
+fn heartbeat(leader: bool, term: u64, bytes: u64) -> Heartbeat {
+    let usage = vec![(VolumeId::new(9), bytes)];
+    let replica = ReplicaReport { copyset: COPYSET, leader, term, usage, ..ReplicaReport::default() };
+    Heartbeat { replicas: vec![replica], ..Heartbeat::default() }
+}
+
+#[test]
+fn silence_makes_a_chunkserver_down_and_its_copysets_leaderless() {
+    let start = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, start);
+    assert!(!topology.is_up(id(1), start), "never heard");
+    assert_eq!(topology.silent_for(id(1), start + DOWN_AFTER), DOWN_AFTER);
+    topology.report(id(1), heartbeat(true, 1, 10), start);
+    let late = start + DOWN_AFTER;
+    let just_before = late - Duration::from_millis(1);
+    assert!(topology.is_up(id(1), just_before) && topology.leader(COPYSET, just_before).is_some());
+    assert!(!topology.is_up(id(1), late) && topology.leader(COPYSET, late).is_none());
+    assert_eq!(topology.up_for(id(1), just_before), DOWN_AFTER - Duration::from_millis(1));
+    topology.report(id(1), heartbeat(true, 1, 10), late);
+    assert_eq!(topology.up_for(id(1), late), Duration::ZERO, "it was away in between");
+}
+
+#[test]
+fn chunkservers_that_most_others_can_not_reach_are_out_of_reach() {
+    let start = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, start);
+    // Records who reports, whom it can not reach, and when. Returns which chunkservers are out of reach then.
+    let mut say = |from: u32, lost: &[u32], second: u64| {
+        let now = start + Duration::from_secs(second);
+        let lost_peers = lost.iter().copied().map(id).collect();
+        topology.report(id(from), Heartbeat { lost_peers, ..Heartbeat::default() }, now);
+        [1, 2, 3].map(|server| topology.is_out_of_reach(COPYSET, &[1, 2, 3].map(id), id(server), now))
+    };
+    // Chunkserver 2 ends and restarts.
+    say(2, &[], 0);
+    for second in 1..5 {
+        say(1, &[2], second);
+        assert_eq!(say(3, &[2], second), [false; 3], "it has ended");
+    }
+    say(2, &[], 5);
+    say(1, &[2], 5);
+    assert_eq!(say(3, &[2], 5), [false; 3], "the others have not found it yet");
+    // The others never reach it.
+    for second in 6..8 {
+        say(2, &[], second);
+        say(1, &[2], second);
+        assert_eq!(say(3, &[2], second), [false; 3]);
+    }
+    say(2, &[], 8);
+    say(1, &[2], 8);
+    assert_eq!(say(3, &[2], 8), [false, true, false], "it goes on telling");
+    assert_eq!(say(3, &[], 9), [false; 3], "one of two reaches it, so it is unclear which one has failed");
+    // Chunkserver 1 reaches nobody, but can be reached.
+    for second in 9..13 {
+        say(2, &[], second);
+        say(3, &[], second);
+        assert_eq!(say(1, &[2, 3], second), [false; 3]);
+    }
+    assert_eq!(topology.missed_by(id(2), start + Duration::from_secs(12)), 1);
+    let leads = Heartbeat { lost_peers: vec![id(2)], ..heartbeat(true, 1, 0) };
+    topology.report(id(1), leads, start + Duration::from_secs(13));
+    assert!(topology.is_out_of_reach(COPYSET, &[], id(2), start + Duration::from_secs(13)), "it leads");
+}
+
+#[test]
+fn the_newest_term_leads() {
+    let now = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, now);
+    let leader = |topology: &Topology| topology.leader(COPYSET, now).map(|leader| leader.chunkserver);
+    topology.report(id(1), heartbeat(true, 3, 10), now);
+    topology.report(id(2), heartbeat(true, 2, 99), now);
+    assert_eq!(leader(&topology), Some(id(1)), "chunkserver 2 was deposed and does not know it yet");
+    topology.report(id(2), heartbeat(true, 4, 20), now);
+    assert_eq!(leader(&topology), Some(id(2)));
+    topology.report(id(1), heartbeat(false, 4, 0), now);
+    assert_eq!(leader(&topology), Some(id(2)), "a follower's report does not depose the leader");
+    assert_eq!(topology.bytes_of_volume(VolumeId::new(9)), 20);
+    topology.report(id(2), heartbeat(false, 5, 0), now);
+    assert_eq!(leader(&topology), None);
+}

@@ -1,0 +1,116 @@
+//! Stored bytes by copyset and by volume, kept up to date from the changes that leaders report.
+//!
+//! Called by [`super::Topology`]. Pure. A change applies only to the version on which it builds. Otherwise the old figures stay, and the
+//! whole is wanted.
+
+use super::ReplicaReport;
+use spline_types::{CopysetId, VolumeId};
+use std::collections::HashMap;
+
+/// The usage of all copysets, in one replica.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    copysets: HashMap<CopysetId, Stored>,
+    volumes: HashMap<VolumeId, u64>,
+}
+
+#[derive(Debug, Default)]
+struct Stored {
+    bytes: u64,
+    /// The leader's term and its number for `pairs`; `None` while the whole is wanted.
+    version: Option<(u64, u64)>,
+    /// Sorted. A map would take twice the memory, and a large cluster has millions of pairs.
+    pairs: Vec<(VolumeId, u64)>,
+}
+
+impl Usage {
+    /// Takes the usage out of a leader's report.
+    pub(super) fn take(&mut self, report: &mut ReplicaReport) {
+        let stored = self.copysets.entry(report.copyset).or_default();
+        let mut pairs = std::mem::take(&mut report.usage);
+        stored.bytes =
+            report.stored.unwrap_or_else(|| pairs.iter().map(|pair| pair.1).fold(0, u64::saturating_add));
+        let is_whole = report.usage_from == 0;
+        let fits = is_whole || stored.version == Some((report.term, report.usage_from));
+        stored.version = fits.then_some((report.term, report.usage_to));
+        if !fits || (is_whole && pairs == stored.pairs) {
+            return;
+        }
+        if is_whole {
+            pairs.sort_unstable();
+            for (volume, bytes) in std::mem::replace(&mut stored.pairs, Vec::with_capacity(pairs.len())) {
+                count(&mut self.volumes, volume, bytes, 0);
+            }
+        }
+        for (volume, bytes) in pairs {
+            count(&mut self.volumes, volume, stored.set(volume, bytes), bytes);
+        }
+    }
+
+    pub(super) fn is_wanted(&self, copyset: CopysetId) -> bool {
+        self.copysets.get(&copyset).is_some_and(|stored| stored.version.is_none())
+    }
+
+    pub(super) fn of_copyset(&self, copyset: CopysetId) -> u64 {
+        self.copysets.get(&copyset).map_or(0, |stored| stored.bytes)
+    }
+
+    pub(super) fn of_volume(&self, volume: VolumeId) -> u64 {
+        self.volumes.get(&volume).copied().unwrap_or(0)
+    }
+}
+
+impl Stored {
+    /// Returns the bytes that the volume had.
+    fn set(&mut self, volume: VolumeId, bytes: u64) -> u64 {
+        match (self.pairs.binary_search_by_key(&volume, |pair| pair.0), bytes) {
+            (Ok(at), 0) => self.pairs.remove(at).1,
+            (Ok(at), _) => std::mem::replace(&mut self.pairs[at].1, bytes),
+            (Err(_), 0) => 0,
+            (Err(at), _) => {
+                self.pairs.insert(at, (volume, bytes));
+                0
+            }
+        }
+    }
+}
+
+fn count(sums: &mut HashMap<VolumeId, u64>, volume: VolumeId, old: u64, new: u64) {
+    let sum = sums.entry(volume).or_default();
+    *sum = sum.wrapping_sub(old).wrapping_add(new);
+    if *sum == 0 {
+        sums.remove(&volume);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_apply_only_to_the_version_that_they_build_on() {
+        let mut all = Usage::default();
+        let mut take = |copyset, term, (usage_from, usage_to), pairs: &[(u64, u64)]| {
+            let copyset = CopysetId::new(copyset);
+            let usage = pairs.iter().map(|(volume, bytes)| (VolumeId::new(*volume), *bytes)).collect();
+            all.take(&mut ReplicaReport {
+                copyset,
+                term,
+                usage_from,
+                usage_to,
+                usage,
+                ..ReplicaReport::default()
+            });
+            ([1, 2].map(|volume| all.of_volume(VolumeId::new(volume))), all.is_wanted(copyset))
+        };
+        assert_eq!(take(1, 1, (7, 7), &[]), ([0, 0], true), "another metadata server was told");
+        assert_eq!(take(1, 1, (0, 8), &[(2, 20), (1, 10)]), ([10, 20], false));
+        assert_eq!(take(2, 1, (0, 0), &[(1, 100)]), ([110, 20], false), "an older build");
+        assert_eq!(take(1, 1, (8, 9), &[(1, 11), (2, 0)]), ([111, 0], false));
+        assert_eq!(take(1, 1, (10, 11), &[(2, 5)]), ([111, 0], true), "a report was lost");
+        assert_eq!(take(1, 1, (0, 12), &[(2, 5)]), ([100, 5], false));
+        assert_eq!(take(1, 2, (12, 12), &[]), ([100, 5], true), "another leader counts for itself");
+        assert_eq!(take(2, 1, (0, 0), &[]), ([0, 5], false));
+        assert_eq!(all.volumes.len(), 1);
+    }
+}
