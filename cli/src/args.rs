@@ -69,6 +69,9 @@ pub enum Command {
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(Cluster),
+    /// Show and remove metadata servers, back up the metadata
+    #[command(subcommand, after_help = "Example:\n  spline mds status")]
+    Mds(Mds),
     /// Show the state of this host's gateway, upgrade it while guests run
     #[command(subcommand, after_help = "Example:\n  spline gateway status")]
     Gateway(Gateway),
@@ -394,6 +397,15 @@ pub enum Cluster {
         after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was mended\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
     )]
     Scrub(Scrub),
+    /// Change settings of the cluster, or show them. They have the keys of mds.toml, and win over that file on every metadata server
+    #[command(
+        after_help = "Examples:\n  spline cluster set                       show all\n  spline cluster set replicas=3 rebuild_after=30min"
+    )]
+    Set {
+        /// What to change, such as replicas=3
+        #[arg(value_name = "KEY=VALUE")]
+        settings: Vec<String>,
+    },
     /// Finish an upgrade: let the cluster use the features of the new build, once all servers and gateways run it. Before this command,
     /// each of them can go back to the old build; afterwards older builds are refused
     #[command(
@@ -403,6 +415,22 @@ pub enum Cluster {
         /// Upgrade even if gateways that no longer exist have not given their volumes back
         #[arg(long)]
         force: bool,
+    },
+}
+
+/// Commands on the metadata servers.
+#[derive(Subcommand, Debug)]
+pub enum Mds {
+    /// Show the metadata servers: which one leads, and how far the others are
+    #[command(
+        after_help = "Example:\n  spline mds status\n\nExit status:\n  0  a server leads\n  1  no server answers\n  2  wrong usage\n  3  no server leads"
+    )]
+    Status,
+    /// Remove a metadata server, whether it runs or not. To replace it, start the new one first
+    #[command(after_help = "Example:\n  spline mds rm 3")]
+    Rm {
+        /// The server's id, as `mds status` shows it
+        id: u32,
     },
 }
 

@@ -3,6 +3,7 @@
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
 pub mod scrub;
+pub mod settings;
 
 use crate::args;
 use crate::mds::{ClusterStatus, Copyset, MdsClient};
@@ -31,6 +32,7 @@ pub async fn run(command: args::Cluster, mds: &[String], output: Output) -> anyh
         args::Cluster::Status { wait, copysets } => (wait, copysets),
         args::Cluster::Rm { id, lost: _ } => return lose(id, mds, output).await,
         args::Cluster::Scrub(wanted) => return scrub::run(&wanted, mds, output).await,
+        args::Cluster::Set { settings } => return settings::run(&settings, mds, output).await,
         args::Cluster::Upgrade { force } => return upgrade(force, mds, output).await,
     };
     let status = match wait {

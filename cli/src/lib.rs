@@ -16,6 +16,7 @@ pub mod export;
 pub mod gateway;
 pub mod limits;
 pub mod mds;
+pub mod members;
 pub mod nbd;
 pub mod nbd_client;
 pub mod nebd;
@@ -66,6 +67,7 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     match cli.command {
         args::Command::Volume(command) => block_on(volume::run(command, &cli.global.mds, output)),
         args::Command::Cluster(command) => block_on(cluster::run(command, &cli.global.mds, output)),
+        args::Command::Mds(command) => block_on(members::run(command, &cli.global.mds, output)),
         args::Command::Gateway(command) => block_on(gateway::run(command, output)),
         args::Command::Nbd(command) => nbd::run(command, output),
         args::Command::Vhost(command) => vhost::run(command, output),

@@ -1,6 +1,8 @@
-//! Calls the metadata server, and returns plain data. The only file here that uses its generated types.
+//! Calls the metadata server, and returns plain data. Only this module uses its generated types.
 //!
 //! Called by the commands. Must not know how results are printed.
+
+pub mod members;
 
 use crate::args::GATEWAY_ADMIN;
 use crate::gateway::admin::{Admin, GatewayStatus};
@@ -10,11 +12,13 @@ use crate::service::Service;
 use anyhow::bail;
 use serde::Serialize;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
+use spline_rpc::fault::cause_of;
+use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::volumes_client::VolumesClient;
 use spline_types::{ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -23,6 +27,8 @@ use tonic::{Code, Request, Response, Status};
 const SERVICE: Service = Service { name: "metadata server", flag: "--mds or SPLINE_MDS" };
 /// Longest time for one call, including an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A server counts as dead after this much silence, if there are others. The operator's network may be slow.
+const SILENCE: Duration = Duration::from_secs(2);
 /// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews its lease: usually every 1.5 s.
 const FOLLOWED_LIMIT: Duration = Duration::from_secs(10);
 /// Time between two calls while waiting for that.
@@ -35,6 +41,8 @@ const ADMIN_VARIABLE: &str = "SPLINE_GATEWAY_ADMIN";
 /// Its value if no gateway should be asked.
 const NO_GATEWAY: &str = "none";
 
+/// A call that changes nothing. Any cluster may answer it.
+const LOOK: Call = Call { cluster: None, repeat: Repeat::Harmless };
 /// The warning that another cluster answers is printed only once.
 static WARNED: Once = Once::new();
 
@@ -192,7 +200,7 @@ pub struct Copyset {
 /// A connection to the metadata server.
 #[derive(Clone, Debug)]
 pub struct MdsClient {
-    channel: Channel,
+    leader: Arc<Leader>,
     address: String,
     home: Option<Home>,
 }
@@ -211,8 +219,13 @@ impl MdsClient {
     /// # Errors
     /// If none answers; the message says which were tried.
     pub async fn connect(addresses: &[String]) -> anyhow::Result<Self> {
-        let (channel, address) = SERVICE.connect_to_one(addresses, Some(CALL_TIMEOUT)).await?;
-        Ok(Self { channel, address, home: None })
+        let (_, address) = SERVICE.connect_to_one(addresses, None).await?;
+        let from_there = addresses.iter().skip_while(|other| **other != address).cloned().collect();
+        Ok(Self {
+            leader: Arc::new(Leader::new(from_there, CALL_TIMEOUT).with_silence(SILENCE)),
+            address,
+            home: None,
+        })
     }
 
     /// As [`connect`](Self::connect), but compares the cluster with that of this host's gateway. If they differ, changes are refused and
@@ -244,7 +257,10 @@ impl MdsClient {
             on_unavailable: on_unavailable.to_string(),
             limits: limits.to_string(),
         };
-        let volume = self.volume_of(self.volumes().create(self.change(request)).await)?;
+        let volume = volume(
+            self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
+                .await?,
+        );
         if volume.limits != limits.into() {
             bail!(
                 "the volume was created without its limits, because the metadata server is of an older build; upgrade that, then run \
@@ -257,33 +273,49 @@ impl MdsClient {
 
     /// All volumes.
     pub async fn list(&self) -> anyhow::Result<Vec<Volume>> {
-        let reply = self.explain(self.volumes().list(pb::ListVolumesRequest {}).await)?;
+        let reply = self
+            .look(pb::ListVolumesRequest {}, |to, request| async {
+                VolumesClient::new(to).list(request).await
+            })
+            .await?;
         Ok(reply.volumes.into_iter().map(volume).collect())
     }
 
     /// One volume.
     pub async fn get(&self, name: &VolumeName) -> anyhow::Result<Volume> {
-        self.volume_of(self.volumes().get(pb::GetVolumeRequest { name: name.to_string() }).await)
+        let request = pb::GetVolumeRequest { name: name.to_string() };
+        self.look(request, |to, request| async { VolumesClient::new(to).get(request).await })
+            .await
+            .map(volume)
     }
 
     /// One volume, or `None` if there is none of that name.
     pub async fn find(&self, name: &VolumeName) -> anyhow::Result<Option<Volume>> {
-        match self.volumes().get(pb::GetVolumeRequest { name: name.to_string() }).await {
-            Err(status) if status.code() == Code::NotFound => Ok(None),
-            result => self.volume_of(result).map(Some),
+        let request = pb::GetVolumeRequest { name: name.to_string() };
+        match self
+            .leader
+            .ask(LOOK, request, |to, request| async { VolumesClient::new(to).get(request).await })
+            .await
+        {
+            Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => Ok(None),
+            result => self.explain(result).map(volume).map(Some),
         }
     }
 
     /// Grows a volume.
     pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> anyhow::Result<Volume> {
         let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
-        self.volume_of(self.volumes().resize(self.change(request)).await)
+        self.change(request, |to, request| async { VolumesClient::new(to).resize(request).await })
+            .await
+            .map(volume)
     }
 
     /// Changes the limits of a volume.
     pub async fn set_limits(&self, name: &VolumeName, changes: &LimitChanges) -> anyhow::Result<Volume> {
         let request = pb::SetLimitsRequest { name: name.to_string(), changes: changes.to_string() };
-        self.volume_of(self.volumes().set_limits(self.change(request)).await)
+        self.change(request, |to, request| async { VolumesClient::new(to).set_limits(request).await })
+            .await
+            .map(volume)
     }
 
     /// Renames a volume; with `force` even if the gateway that has it open does not respond.
@@ -295,46 +327,60 @@ impl MdsClient {
     ) -> anyhow::Result<Volume> {
         let (name, new_name) = (name.to_string(), new_name.to_string());
         let request = pb::RenameVolumeRequest { name, new_name, force };
-        self.volume_of(self.volumes().rename(self.change(request)).await)
+        self.change(request, |to, request| async { VolumesClient::new(to).rename(request).await })
+            .await
+            .map(volume)
     }
 
     /// Deletes a volume; `force` as in [`rename`](Self::rename).
     pub async fn delete(&self, name: &VolumeName, force: bool) -> anyhow::Result<()> {
         let request = pb::DeleteVolumeRequest { name: name.to_string(), force };
-        self.explain(self.volumes().delete(self.change(request)).await).map(drop)
+        self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
+            .await
+            .map(drop)
     }
 
     /// Removes a chunkserver whose disk is lost. Returns in how many copysets it had a replica.
     pub async fn lose_chunkserver(&self, id: u32) -> anyhow::Result<u32> {
-        let request = self.change(pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true });
-        let reply = self.explain(ClusterClient::new(self.channel.clone()).remove(request).await)?;
+        let request = pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true };
+        let reply = self
+            .change(request, |to, request| async { ClusterClient::new(to).remove(request).await })
+            .await?;
         Ok(reply.copysets)
     }
 
     /// Raises the cluster's level. Returns the old and the new one.
     pub async fn upgrade_cluster(&self, force: bool) -> anyhow::Result<(u32, u32)> {
-        let request = self.change(pb::UpgradeClusterRequest { force });
-        let reply = self.explain(ClusterClient::new(self.channel.clone()).upgrade(request).await)?;
+        let request = pb::UpgradeClusterRequest { force };
+        let reply = self
+            .change(request, |to, request| async { ClusterClient::new(to).upgrade(request).await })
+            .await?;
         Ok((reply.from, reply.level))
     }
 
     /// Begins a check of all disks.
     pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> anyhow::Result<Scrub> {
         let volume = volume.map(VolumeName::to_string).unwrap_or_default();
-        let request = self.change(pb::ScrubRequest { volume, bytes_per_second: rate });
-        self.explain(ClusterClient::new(self.channel.clone()).scrub(request).await).map(scrub)
+        let request = pb::ScrubRequest { volume, bytes_per_second: rate };
+        self.change(request, |to, request| async { ClusterClient::new(to).scrub(request).await })
+            .await
+            .map(scrub)
     }
 
     /// How far the last check of all disks has come.
     pub async fn scrub_status(&self) -> anyhow::Result<Scrub> {
-        let asked = ClusterClient::new(self.channel.clone()).scrub_status(pb::ScrubStatusRequest {}).await;
-        self.explain(asked).map(scrub)
+        self.look(pb::ScrubStatusRequest {}, |to, request| async {
+            ClusterClient::new(to).scrub_status(request).await
+        })
+        .await
+        .map(scrub)
     }
 
     /// Chunkservers and copysets.
     pub async fn status(&self) -> anyhow::Result<ClusterStatus> {
-        let reply =
-            self.explain(ClusterClient::new(self.channel.clone()).status(pb::StatusRequest {}).await)?;
+        let reply = self
+            .look(pb::StatusRequest {}, |to, request| async { ClusterClient::new(to).status(request).await })
+            .await?;
         Ok(ClusterStatus {
             cluster_id: reply.cluster_id,
             version: reply.version,
@@ -350,45 +396,65 @@ impl MdsClient {
         })
     }
 
-    fn volumes(&self) -> VolumesClient<Channel> {
-        VolumesClient::new(self.channel.clone())
+    /// Makes a call that changes nothing.
+    async fn look<M: Clone, T, F>(
+        &self,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.explain(self.leader.ask(LOOK, message, send).await)
     }
 
-    fn volume_of(&self, result: Result<Response<pb::Volume>, Status>) -> anyhow::Result<Volume> {
-        self.explain(result).map(volume)
+    /// Makes a call that changes something. It names the cluster that is meant, so that another one refuses it.
+    async fn change<M: Clone, T, F>(
+        &self,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Never };
+        self.explain(self.leader.ask(call, message, send).await)
     }
 
-    /// Makes a request that changes something. It names the cluster that is meant, so that another one refuses it.
-    fn change<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Some(home) = &self.home {
-            home.cluster.attach(request.metadata_mut());
-        }
-        request
-    }
-
-    fn explain<T>(&self, result: Result<Response<T>, Status>) -> anyhow::Result<T> {
-        let metadata = result.as_ref().map_or_else(Status::metadata, Response::metadata);
-        let answered = ClusterId::named_in(metadata);
-        if let Some(Home { cluster, output }) = &self.home
-            && let Err(other) = cluster.check(answered.as_ref())
-        {
-            let other = self.not_at_home(&other);
-            // An error of another cluster says nothing about this host's volumes.
-            let response = result.map_err(|_| anyhow::anyhow!(other.clone()))?;
-            WARNED.call_once(|| output.warn(&other));
-            return Ok(response.into_inner());
-        }
-        match result {
-            Ok(response) => Ok(response.into_inner()),
-            Err(status)
-                if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) =>
-            {
-                bail!("metadata server can not answer now: {} mds={}", status.message(), self.address)
+    fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> anyhow::Result<T> {
+        let stranger = |answered: Option<ClusterId>| {
+            let home = self.home.as_ref()?;
+            Some((home.output, self.not_at_home(&home.cluster.check(answered.as_ref()).err()?)))
+        };
+        let (address, status) = match result {
+            Ok(answer) => {
+                if let Some((output, other)) = stranger(answer.cluster) {
+                    WARNED.call_once(|| output.warn(&other));
+                }
+                return Ok(answer.message);
             }
-            Err(status) if status.code() == Code::Unimplemented => Err(SERVICE.not_understood(&self.address)),
-            Err(status) if status.message().is_empty() => bail!("{} mds={}", status.code(), self.address),
-            Err(status) => bail!("{}", status.message()),
+            Err(Failure::OtherCluster { other, .. }) => bail!(self.not_at_home(&other)),
+            Err(Failure::Unreachable { tried }) => bail!("metadata server can not answer now: {tried}"),
+            Err(Failure::Refused { address, status }) => (address, status),
+        };
+        let answered = ClusterId::named_in(status.metadata());
+        // An error of another cluster says nothing about this host's volumes.
+        if let Some((_, other)) = stranger(answered.clone()) {
+            bail!(other);
+        }
+        match status.code() {
+            Code::Unimplemented => Err(SERVICE.not_understood(&address)),
+            _ if is_passing(&status) && answered.is_none() => {
+                bail!(
+                    "metadata server can not answer now, check whether the change was made: {} mds={address}",
+                    cause_of(&status)
+                )
+            }
+            Code::Unavailable => {
+                bail!("metadata server can not answer now: {} mds={address}", status.message())
+            }
+            code if status.message().is_empty() => bail!("{code} mds={address}"),
+            _ => bail!("{}", status.message()),
         }
     }
 

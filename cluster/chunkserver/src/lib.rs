@@ -95,7 +95,7 @@ impl Chunkserver {
             advertise,
             book.get(&host_of(ChunkserverId::new(data.identity.chunkserver_id))).map(|own| &own.socket),
         )?;
-        let mut mds = MdsClient::new(config.mds.clone(), &data.identity.cluster_id, seen);
+        let mut mds = MdsClient::new(config.mds.clone(), &data.identity.cluster_id, seen, &config.data_dir);
 
         let (id, host) = open_log(&config, &mut data, &level, advertise, &mut mds, registry).await?;
         host.set_addresses(book.clone());

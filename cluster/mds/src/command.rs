@@ -43,6 +43,8 @@ pub enum Command {
         #[serde(with = "id")]
         level: Level,
     },
+    /// Changes the metadata servers or their settings.
+    Members(crate::state::members::MemberCommand),
     /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
     RaiseLevel {
         /// The next level.
@@ -328,6 +330,7 @@ impl Command {
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Found { .. } | Self::FoundAt { .. } => "found",
+            Self::Members(_) => "members",
             Self::RaiseLevel { .. } => "raise_level",
             Self::Restore { .. } => "restore",
             Self::CreateVolume { .. } => "create_volume",

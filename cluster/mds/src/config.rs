@@ -3,6 +3,10 @@
 //! Called by `main`, and by programs that run an [`Mds`](crate::Mds) in their own process. Knows: the defaults, and the limits of the
 //! values. Must never know: flags, files.
 
+mod settings;
+
+pub use settings::Settings;
+
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -29,6 +33,12 @@ pub struct Config {
     /// Address of the gRPC services. Port 0 selects a free port.
     #[serde(deserialize_with = "address::required")]
     pub listen: SocketAddr,
+    /// Address at which other hosts reach this server, if that is not `listen`. Only needed with several metadata servers.
+    #[serde(with = "address")]
+    pub advertise: Option<SocketAddr>,
+    /// Other metadata servers, `host:port`. With an empty `data_dir`, this server joins their cluster instead of founding one.
+    #[serde(deserialize_with = "address::servers")]
+    pub join: Vec<String>,
     /// Unix socket with the same services, for users of this host. Everybody may read; root and members of the group `spline-admin` may
     /// make changes. Empty: no socket. The server also runs without it if it can not be created.
     pub admin_socket: PathBuf,
@@ -67,6 +77,8 @@ impl Default for Config {
             data_dir: PathBuf::from("/var/lib/spline/mds"),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 6700)),
             admin_socket: PathBuf::from("/run/spline/mds.sock"),
+            advertise: None,
+            join: Vec::new(),
             copysets: 100,
             replicas: 3,
             scatter_width: 12,
@@ -125,13 +137,6 @@ impl Config {
         address::check_distinct(&[("listen", Some(self.listen)), ("metrics_listen", self.metrics_listen)])
     }
 
-    /// The keys whose values differ from those with which the copysets were created, and so have no effect. Each comes with its configured
-    /// and its actual value.
-    pub fn without_effect(&self, copysets: u32, replicas: u32) -> Vec<(&'static str, u32, u32)> {
-        let keys = [("copysets", self.copysets, copysets), ("replicas", self.replicas, replicas)];
-        keys.into_iter().filter(|(_, configured, is)| copysets > 0 && configured != is).collect()
-    }
-
     /// How many chunkservers must have registered before the copysets are created.
     pub fn chunkservers_needed(&self) -> usize {
         self.initial_chunkservers.max(self.replicas) as usize
@@ -161,15 +166,6 @@ mod tests {
             !printed.to_string().contains("null"),
             "TOML has no null and leaves such a key out: {printed}"
         );
-    }
-
-    #[test]
-    fn what_has_no_effect_on_a_cluster_that_exists_is_told() {
-        let config = Config { copysets: 12, replicas: 5, ..Config::default() };
-        assert_eq!(config.without_effect(0, 0), [], "there are no copysets yet");
-        assert_eq!(config.without_effect(12, 5), []);
-        assert_eq!(config.without_effect(12, 3), [("replicas", 5, 3)]);
-        assert_eq!(config.without_effect(100, 5), [("copysets", 12, 100)]);
     }
 
     #[test]

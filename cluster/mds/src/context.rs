@@ -9,14 +9,35 @@ use crate::ledger::{Ledger, Revision};
 use crate::metrics::Metrics;
 use crate::refusal::Refusal;
 use crate::topology::Topology;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::Notify;
 
 /// How often a call that waits for chunkservers checks whether it has waited long enough.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Shared by all operations of one metadata server.
+/// Whether this server's data is the newest. That outlasts a term.
+#[derive(Debug, Default)]
+pub struct Age {
+    /// Set once a newer revision than this server's was seen, which proves that this server runs on an old copy.
+    newer: OnceLock<Revision>,
+    confirmed: AtomicBool,
+}
+
+impl Age {
+    /// Notes that half of the chunkservers knew nothing newer, as this server or its leader has heard.
+    pub fn confirm(&self) {
+        self.confirmed.store(true, Ordering::Release);
+    }
+
+    /// Whether the data is known to be the newest.
+    pub fn is_confirmed(&self) -> bool {
+        self.confirmed.load(Ordering::Acquire) && self.newer.get().is_none()
+    }
+}
+
+/// Shared by all operations of one term.
 pub struct Context {
     /// Replicated state.
     pub ledger: Ledger,
@@ -28,17 +49,20 @@ pub struct Context {
     topology: Mutex<Topology>,
     /// Notified of each report.
     reported: Notify,
-    /// Set once a newer revision than this server's was seen, which proves that this server runs on an old copy.
-    newer: OnceLock<Revision>,
+    age: Arc<Age>,
 }
 
 impl Context {
     /// Starts with empty soft state.
-    pub fn new(ledger: Ledger, config: Config, metrics: Metrics) -> Self {
+    pub fn new(ledger: Ledger, config: Config, metrics: Metrics, age: Arc<Age>) -> Self {
         let now = Instant::now();
         let leases = Mutex::new(Leases::new(config.lease, now));
-        let topology = Mutex::new(Topology::new(config.down_after, now));
-        Self { ledger, config, metrics, leases, topology, reported: Notify::new(), newer: OnceLock::new() }
+        let mut topology = Topology::new(config.down_after, now);
+        if age.newer.get().is_some() {
+            topology.set_outdated();
+        }
+        let topology = Mutex::new(topology);
+        Self { ledger, config, metrics, leases, topology, reported: Notify::new(), age }
     }
 
     /// Compares the state with `revision`, which a caller has seen. If that is newer, this server runs on an old copy of the metadata, and
@@ -48,7 +72,7 @@ impl Context {
     /// `Unavailable`, with the remedy.
     pub fn seen(&self, revision: Revision) -> Result<(), Refusal> {
         let own = self.ledger.revision();
-        if revision > own && self.newer.set(revision).is_ok() {
+        if revision > own && self.age.newer.set(revision).is_ok() {
             let refusal = outdated(revision, own);
             tracing::error!("{refusal}");
             self.topology().set_outdated();
@@ -61,7 +85,7 @@ impl Context {
     /// # Errors
     /// `Unavailable`, with the remedy.
     pub fn is_newest(&self) -> Result<(), Refusal> {
-        self.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.ledger.revision())))
+        self.age.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.ledger.revision())))
     }
 
     /// Waits until half of the chunkservers have reported, and none of them knew a newer state. Until then this server may run on an old
@@ -93,23 +117,35 @@ impl Context {
             let reported = self.reported.notified();
             let now = Instant::now();
             self.is_newest()?;
-            let (is_over, is_told) = self.ledger.peek(|state| {
-                let topology = self.topology();
-                let servers: Vec<_> = state.chunkservers().filter(|server| !server.gone).collect();
-                let heard = servers.iter().filter(|server| topology.server(server.id).is_some()).count();
-                let is_over = 2 * heard >= servers.len() || !topology.is_starting(now);
-                (is_over, heard > 0 || servers.is_empty())
-            });
-            if is_over {
-                return Ok(is_told);
+            if self.age.is_confirmed() {
+                return Ok(true);
+            }
+            let (heard, servers) = self.heard();
+            if 2 * heard >= servers || !self.topology().is_starting(now) {
+                return Ok(heard > 0 || servers == 0);
             }
             // Check again after a while even without a report, because the wait also ends by time.
             let _ = tokio::time::timeout(LOOK_EVERY, reported).await;
         }
     }
 
+    /// How many chunkservers have reported, and how many there are.
+    fn heard(&self) -> (usize, usize) {
+        self.ledger.peek(|state| {
+            let topology = self.topology();
+            let servers = || state.chunkservers().filter(|server| !server.gone);
+            (servers().filter(|server| topology.server(server.id).is_some()).count(), servers().count())
+        })
+    }
+
     /// Notifies waiting calls that a chunkserver has reported.
     pub fn has_reported(&self) {
+        if !self.age.is_confirmed()
+            && let (heard, servers) = self.heard()
+            && 2 * heard >= servers
+        {
+            self.age.confirm();
+        }
         self.reported.notify_waiters();
     }
 

@@ -5,14 +5,20 @@
 
 use crate::command::{Command, Outcome};
 use crate::machine::SharedState;
+use crate::members::seats::Seats;
 use crate::refusal::Refusal;
 use crate::state::MetaState;
+use crate::store::Store;
 use bytes::Bytes;
 use spline_raft::{Group, LogCommand, ProposeError};
 use spline_types::ClusterLevel;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// How often a read is repeated if the lease is lost meanwhile, before the caller must try again.
 const READ_ROUNDS: usize = 3;
+/// How often a proposal that waits checks whether this server still has a majority. Without one it would wait for ever.
+const MAJORITY_EVERY: Duration = Duration::from_millis(250);
 
 /// Identifies a state of the metadata. Of two revisions, the greater one is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,12 +35,53 @@ pub struct Ledger {
     group: Group,
     state: SharedState,
     level: ClusterLevel,
+    store: Arc<Store>,
+    /// The term of raft to which this handle is limited.
+    term: Option<u64>,
 }
 
 impl Ledger {
     /// Uses a started group, and the state and level that its machine updates.
-    pub fn new(group: Group, state: SharedState, level: ClusterLevel) -> Self {
-        Self { group, state, level }
+    pub fn new(group: Group, state: SharedState, level: ClusterLevel, store: Arc<Store>) -> Self {
+        Self { group, state, level, store, term: None }
+    }
+
+    /// A handle that proposes nothing after this term, because its user decides by the soft state of the term.
+    #[must_use]
+    pub fn within(&self, term: u64) -> Self {
+        Self { term: Some(term), ..self.clone() }
+    }
+
+    /// The term in which this server leads, once it has applied everything that was ever acknowledged.
+    ///
+    /// # Errors
+    /// `Unavailable` if it does not lead.
+    pub async fn term(&self) -> Result<u64, Refusal> {
+        let term = self.group.status().term;
+        self.read(|_| ()).await?;
+        match self.group.status().term == term {
+            true => Ok(term),
+            false => Err(refuse(ProposeError::NotLeader { leader: None })),
+        }
+    }
+
+    /// The tables.
+    pub fn store(&self) -> Arc<Store> {
+        Arc::clone(&self.store)
+    }
+
+    /// A warning if metadata servers do not answer, or several of them can not bear the loss of one.
+    pub fn servers_warning(&self) -> Option<String> {
+        Some(Seats::of(&self.group)).filter(|seats| seats.all.len() > 1)?.warning()
+    }
+
+    async fn until_deposed(&self) {
+        loop {
+            tokio::time::sleep(MAJORITY_EVERY).await;
+            if self.group.read_lease().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Writes a command to the log and waits until it is applied.
@@ -43,7 +90,14 @@ impl Ledger {
     /// The refusal of `apply`; `Unavailable` if this server does not lead or the outcome is unknown; `NoSpace` if the log is full.
     pub async fn propose(&self, command: Command) -> Outcome {
         let logged = LogCommand::new(Bytes::from(command.encode(self.level.get())), Bytes::new());
-        let answer = self.group.propose(logged).await.map_err(refuse)?;
+        if self.term.is_some_and(|term| term != self.group.status().term) {
+            return Err(refuse(ProposeError::NotLeader { leader: None }));
+        }
+        let answer = tokio::select! {
+            biased;
+            answer = self.group.propose(logged) => answer.map_err(refuse)?,
+            () = self.until_deposed() => return Err(refuse(ProposeError::Unknown)),
+        };
         serde_json::from_slice::<Outcome>(&answer)
             .map_err(|error| Refusal::internal(format!("answer can not be read: error={error}")))?
     }

@@ -6,6 +6,7 @@
 //! Modules in the order in which a request meets them: [`service`] → [`volume`], [`session`], [`cluster`] (these use [`context`],
 //! [`lease`], [`topology`], [`placement`] and [`scheduler`]) → [`ledger`] → [`command`] → [`machine`] → [`state`] → [`store`]. All of them
 //! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
+//! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
@@ -14,12 +15,15 @@ pub mod cluster;
 pub mod command;
 pub mod config;
 pub mod context;
+mod directory;
 pub mod dump;
 pub mod health;
 mod json;
 pub mod lease;
 pub mod ledger;
+mod listener;
 pub mod machine;
+pub mod members;
 pub mod metrics;
 pub mod placement;
 pub mod refusal;
@@ -28,55 +32,46 @@ pub mod service;
 pub mod session;
 pub mod state;
 pub mod store;
+pub mod term;
 pub mod topology;
 pub mod volume;
 
 pub use config::Config;
 
 use anyhow::{Context as _, bail};
-use cluster::Cluster;
 use command::Command;
-use context::Context;
+use directory::Directory;
 use ledger::Ledger;
-use machine::Machine;
+use members::Members;
 use metrics::Metrics;
 use prometheus_client::registry::Registry;
 use service::Service;
 use spline_process::listening;
-use spline_raft::{Group, GroupId, NodeId, ProposeError, RaftConfig, RaftHost};
-use spline_rpc::caller::unix;
-use spline_types::Level;
+use spline_raft::{Group, RaftHost};
+use spline_rpc::leader::Failure;
 use state::MetaState;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use store::Store;
+use std::time::Duration;
+use term::Terms;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::transport::server::Router;
+use tokio::task::{JoinHandle, JoinSet};
 
 /// File name of the tables.
 const TABLES: &str = "meta.redb";
-/// The only raft group of the metadata.
-const GROUP: GroupId = GroupId(1);
-/// Node id of this process. The group has only one member so far.
-const NODE: NodeId = NodeId(1);
-/// How long a start waits until this node leads the group. A group of one member needs one election.
-const LEAD_LIMIT: Duration = Duration::from_secs(30);
-/// How often a start checks whether this node leads the group.
-const LEAD_POLL: Duration = Duration::from_millis(5);
-/// Bytes of a log segment: commands are small and few.
-const LOG_SEGMENT_BYTES: u64 = 8 << 20;
-/// Bytes of log after which a checkpoint is recorded. Checkpoints are cheap here.
-const CHECKPOINT_LOG_BYTES: u64 = 4 << 20;
+
 /// Interval at which the schedulers run.
 const TICK: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for requests in progress.
 const DRAIN_LIMIT: Duration = Duration::from_secs(2);
+
+/// The data directory must never serve again. Contains why, and the remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Retired(String);
 
 /// A running metadata server.
 pub struct Mds {
@@ -85,11 +80,12 @@ pub struct Mds {
     group: Group,
     stop: watch::Sender<bool>,
     serving: JoinHandle<()>,
-    ticking: JoinHandle<()>,
+    members: Arc<Members>,
+    tasks: JoinSet<()>,
 }
 
 impl Mds {
-    /// Opens or creates the data directory. Returns when the services answer.
+    /// Opens or creates the data directory. Returns when the services answer. Waits for the servers in `join` if the directory is empty.
     ///
     /// # Errors
     /// If a configured value is invalid or something can not be opened; if another process uses the directory; if the raft log is missing
@@ -101,19 +97,46 @@ impl Mds {
             .with_context(|| format!("can not listen for metadata requests: listen={}", config.listen))?;
         let address = listener.local_addr()?;
         let metrics = Metrics::new(registry);
-        let (host, group, ledger) = open(&config.data_dir, &metrics, registry).await?;
-        found(&ledger).await?;
+        let advertised = config.advertise.unwrap_or(address);
+        let Directory { host, group, ledger, identity } =
+            directory::open(&config, advertised, &metrics, registry).await?;
         tell_without_effect(&ledger, &config);
         let people = listening::for_people(&config.admin_socket);
-        let context = Arc::new(Context::new(ledger, config, metrics));
-        let cluster = Cluster::new(Arc::clone(&context));
+        let terms = Arc::new(Terms::new(ledger, config, metrics));
+        let members = Arc::new(Members::new(
+            Arc::clone(&terms),
+            host.clone(),
+            group.clone(),
+            identity.clone(),
+            advertised,
+        ));
+        let missed = members.greet_all(&mut BTreeMap::new()).await;
+        if let Some(other) = missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
+            && terms.ledger.peek(|state| {
+                !state.cluster().is_empty() && state.members().is_empty() && state.copyset_count() == 0
+            })
+        {
+            host.shutdown().await;
+            bail!(
+                "this server has founded a cluster of its own; to join the other one, empty data_dir: {other}"
+            );
+        }
+        let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
+        let router = Service::new(Arc::clone(&terms), Arc::clone(&members)).router(&id);
+        let peers = listener::Peers {
+            host: host.clone(),
+            identity: identity.on_the_wire(),
+            members: Arc::clone(&members),
+        };
         let (stop, stopped) = watch::channel(false);
-        let id = context.ledger.peek(|state| state.cluster().parse()).map_err(anyhow::Error::msg)?;
-        let router = Service::new(context, cluster.clone()).router(&id);
-        let serving = tokio::spawn(serve(listener, people, router, stopped.clone()));
-        let ticking = tokio::spawn(tick(cluster, stopped));
+        let serving = tokio::spawn(listener::serve(listener, people, router, peers, stopped));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(tick(terms));
+        tasks.spawn(Arc::clone(&members).keep_greeting());
+        tasks.spawn(Arc::clone(&members).keep_seats());
+        tasks.spawn(Arc::clone(&members).keep_watch());
         tracing::info!(%address, "metadata server is ready");
-        Ok(Mds { address, host, group, stop, serving, ticking })
+        Ok(Mds { address, host, group, stop, serving, members, tasks })
     }
 
     /// Puts a backup of a data directory into use. Ids that may have been assigned since the backup was made are not assigned again, and
@@ -124,7 +147,9 @@ impl Mds {
     pub async fn restore(copy: &Path, data_dir: &Path) -> anyhow::Result<()> {
         let is_copied = copy_dir(copy, data_dir)?;
         let mut registry = Registry::default();
-        let (host, _group, ledger) = open(data_dir, &Metrics::new(&mut registry), &mut registry).await?;
+        let config = Config { data_dir: data_dir.to_owned(), ..Config::default() };
+        let Directory { host, ledger, .. } =
+            directory::open(&config, config.listen, &Metrics::new(&mut registry), &mut registry).await?;
         if ledger.peek(MetaState::copyset_count) == 0 {
             host.shutdown().await;
             drop((host, ledger));
@@ -159,16 +184,21 @@ impl Mds {
         }
     }
 
-    /// Stops the services, within a time limit, and closes the log and the tables.
-    pub async fn shutdown(self) {
+    /// Waits until the other metadata servers tell this one to end.
+    pub async fn retired(&self) -> Retired {
+        Retired(self.members.dismissed().await.to_string())
+    }
+
+    /// Lets another server lead, stops the services within a time limit, and closes the log and the tables.
+    pub async fn shutdown(mut self) {
+        self.tasks.shutdown().await;
+        self.members.hand_over().await;
         self.stop.send_replace(true);
         let aborter = self.serving.abort_handle();
         if tokio::time::timeout(DRAIN_LIMIT, self.serving).await.is_err() {
             aborter.abort();
         }
-        if let Err(error) = self.ticking.await {
-            tracing::error!(%error, "scheduler task failed");
-        }
+
         self.host.shutdown().await;
     }
 }
@@ -210,124 +240,27 @@ fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Opens tables and log, starts the group and waits until this node leads it.
-async fn open(
-    dir: &Path,
-    metrics: &Metrics,
-    registry: &mut Registry,
-) -> anyhow::Result<(RaftHost, Group, Ledger)> {
-    let raft_dir = dir.join("raft");
-    std::fs::create_dir_all(&raft_dir)
-        .with_context(|| format!("can not create the data directory: data_dir={}", dir.display()))?;
-    let store = Arc::new(Store::open(&dir.join(TABLES))?);
-    let machine = Machine::load(store, metrics.apply.clone())?;
-    let (state, level) = (machine.state(), machine.level());
-    let is_new = machine.applied().is_none();
-    let mut raft = RaftConfig::new(raft_dir, NODE.host());
-    // The group has one member, so an election needs no other process.
-    raft.heartbeat = Duration::from_millis(100);
-    raft.election_min = Duration::from_millis(200);
-    raft.election_max = Duration::from_millis(300);
-    raft.checkpoint_log_bytes = CHECKPOINT_LOG_BYTES;
-    raft.wal.segment_bytes = LOG_SEGMENT_BYTES;
-    raft.wal.spare_segments = 1;
-    raft.level = level.clone();
-    let host = RaftHost::open(raft, registry).await?;
-    let group = host.start_group(GROUP, NODE, machine).await?;
-    if is_new {
-        group.bootstrap(&[NODE]).await?;
-    } else if group.status().voters.is_empty() {
-        host.shutdown().await;
-        bail!(
-            "the raft log is missing but the tables are not, restore data_dir from a backup as a whole: data_dir={}",
-            dir.display()
-        );
-    }
-    lead(&group).await?;
-    Ok((host, group.clone(), Ledger::new(group, state, level)))
-}
-
-/// Waits until this node leads the group and has applied everything that was ever acknowledged.
-async fn lead(group: &Group) -> anyhow::Result<()> {
-    let start = Instant::now();
-    loop {
-        match group.read_lease().await {
-            Ok(_) => return Ok(()),
-            Err(ProposeError::Stopped) => bail!("the metadata group has stopped: {}", group.stopped().await),
-            Err(error) if start.elapsed() > LEAD_LIMIT => {
-                bail!("the metadata group has no leader: waited={LEAD_LIMIT:?} error={error}")
-            }
-            Err(_) => tokio::time::sleep(LEAD_POLL).await,
-        }
-    }
-}
-
-/// Creates the cluster's id if there is none. A new cluster starts at the oldest level that this build knows, so that hosts with the
-/// previous build can join. An existing cluster with an older level is raised to that level, because this build does not write older
-/// formats.
-async fn found(ledger: &Ledger) -> anyhow::Result<()> {
-    if ledger.peek(|state| state.cluster().is_empty()) {
-        let cluster = format!("{:032x}", rand::random::<u128>());
-        ledger.propose(Command::FoundAt { level: Level::newest() }).await?;
-        ledger.propose(Command::Found { cluster }).await?;
-    }
-    let (level, oldest) = (ledger.peek(MetaState::level), Level::oldest());
-    if level < oldest {
-        tracing::info!(%level, now = %oldest, "raising the cluster's level: this build does not write the formats of the old one");
-        if let Err(refusal) = ledger.propose(Command::RaiseLevel { level: oldest, force: false }).await {
-            tracing::warn!(%refusal, "their guests wait until that is done");
-            ledger.propose(Command::RaiseLevel { level: oldest, force: true }).await?;
-        }
-    }
-    Ok(())
-}
-
 /// Logs which configured values differ from those of the cluster, and have no effect.
 fn tell_without_effect(ledger: &Ledger, config: &Config) {
-    // While a replica is being replaced, its copyset has one member more.
-    let (copysets, replicas) = ledger.peek(|state| {
-        let replicas = state.copysets().map(|(_, copyset)| copyset.servers().len()).min().unwrap_or(0);
-        (state.copyset_count() as u32, replicas as u32)
-    });
-    for (key, configured, is) in config.without_effect(copysets, replicas) {
-        tracing::warn!(
-            key,
-            configured,
-            cluster = is,
-            "configured value has no effect: the cluster's copysets were made with another one; set it to the cluster's"
-        );
-    }
-}
-
-async fn serve(
-    listener: TcpListener,
-    people: Option<UnixListener>,
-    router: Router,
-    stopped: watch::Receiver<bool>,
-) {
-    let stop = || {
-        let mut stopped = stopped.clone();
-        async move {
-            // An error means that the sender was dropped. Stop then too.
-            let _ = stopped.wait_for(|stopped| *stopped).await;
+    let Ok(in_effect) = ledger.peek(|state| config.in_effect(state)) else { return };
+    let (cluster, defaults) = (in_effect.settings(), Config::default().settings());
+    for (key, configured) in config.settings() {
+        if configured != cluster[&key]
+            && (configured != defaults[&key] || ledger.peek(|state| !state.settings().contains_key(&key)))
+        {
+            tracing::warn!(key, %configured, cluster = %cluster[&key], "configured value has no effect, the cluster has another one: change it with spline cluster set");
         }
-    };
-    let people = async {
-        let Some(incoming) = people.map(unix::incoming).transpose()? else { return Ok(()) };
-        anyhow::Ok(router.clone().serve_with_incoming_shutdown(incoming, stop()).await?)
-    };
-    let incoming = TcpListenerStream::new(listener);
-    let (served, people) =
-        tokio::join!(router.clone().serve_with_incoming_shutdown(incoming, stop()), people);
-    if let Err(error) = served.map_err(anyhow::Error::new).and(people) {
-        tracing::error!(%error, "metadata services failed");
     }
 }
 
-async fn tick(cluster: Cluster, mut stopped: watch::Receiver<bool>) {
-    // Run a tick whenever the wait for the stop times out.
-    while tokio::time::timeout(TICK, stopped.wait_for(|stopped| *stopped)).await.is_err() {
-        cluster.tick().await;
+/// Runs the schedulers whenever this server leads.
+async fn tick(terms: Arc<Terms>) {
+    loop {
+        tokio::time::sleep(TICK).await;
+        match terms.current().await {
+            Ok(term) => term.cluster.tick().await,
+            Err(_) => terms.metrics.clear(),
+        }
     }
 }
 
@@ -351,7 +284,7 @@ mod tests {
         // A newer version may have written this to the log. It can not be applied, so the group stops.
         let strange = LogCommand::new(Bytes::from_static(br#"{"v":999,"command":"x"}"#), Bytes::new());
         mds.group.propose(strange).await.expect_err("can not be applied");
-        let why = tokio::time::timeout(LEAD_LIMIT, mds.failed()).await.expect("is told");
+        let why = tokio::time::timeout(Duration::from_secs(30), mds.failed()).await.expect("is told");
         assert!(why.starts_with("metadata group has stopped: ") && why.contains("999"), "{why}");
         mds.shutdown().await;
         let refused = Mds::start(config(), &mut Registry::default()).await.err().expect("can not start");

@@ -2,7 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use prometheus_client::registry::Registry;
-use spline_mds::{Config, Mds};
+use spline_mds::{Config, Mds, Retired};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
 use spline_process::flags::exit_code;
@@ -15,6 +15,8 @@ use tokio::net::UnixStream;
 
 /// How long a shutdown may take after the log has failed, because the disk may hang.
 const END_LIMIT: Duration = Duration::from_secs(5);
+/// Exit status of a server whose directory must never serve again. The systemd unit does not restart it.
+const RETIRED: u8 = 4;
 
 /// Metadata server of a Spline cluster: volumes, sessions, placement
 #[derive(Parser)]
@@ -31,6 +33,9 @@ struct Flags {
     /// Address on which metrics are served over HTTP; '' to turn them off
     #[arg(long, value_name = "ADDRESS")]
     metrics_listen: Option<Listen>,
+    /// Other metadata servers, separated by commas; an empty directory joins their cluster
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = address::server)]
+    join: Vec<String>,
     /// Number of copysets of a new cluster
     #[arg(long, value_name = "COUNT")]
     copysets: Option<u32>,
@@ -62,6 +67,9 @@ impl Flags {
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         }
+        if !self.join.is_empty() {
+            config.join.clone_from(&self.join);
+        }
         config.listen = self.listen.unwrap_or(config.listen);
         config.metrics_listen = self.metrics_listen.map_or(config.metrics_listen, |Listen(address)| address);
         config.copysets = self.copysets.unwrap_or(config.copysets);
@@ -70,7 +78,10 @@ impl Flags {
 }
 
 fn main() -> ExitCode {
-    exit_code("spline-mds", run(&environment::parse()))
+    let ended = run(&environment::parse());
+    let is_retired = ended.as_ref().is_err_and(anyhow::Error::is::<Retired>);
+    let code = exit_code("spline-mds", ended);
+    if is_retired { RETIRED.into() } else { code }
 }
 
 fn run(flags: &Flags) -> anyhow::Result<()> {
@@ -91,17 +102,25 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut registry = Registry::default();
     let scrapers = config.metrics_listen.map(metrics::listen).transpose()?;
-    let mds = runtime.block_on(Mds::start(config, &mut registry))?;
-    let _metrics = scrapers.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
-    let _announced = flags.common.announce(&format!("metadata on {}", mds.address()))?;
     let stop = {
         let _inside = runtime.enter();
         UnixStream::from_std(stop.into_socket()?)?
     };
+    let started = runtime.block_on(async {
+        tokio::select! {
+            _ = stop.readable() => None,
+            mds = Mds::start(config, &mut registry) => Some(mds),
+        }
+    });
+    let Some(mds) = started.transpose()? else { return Ok(()) };
+    let _metrics = scrapers.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
+    let _announced = flags.common.announce(&format!("metadata on {}", mds.address()))?;
+
     let failed = runtime.block_on(async {
         tokio::select! {
             _ = stop.readable() => None,
-            why = mds.failed() => Some(why),
+            why = mds.failed() => Some(anyhow::Error::msg(why)),
+            why = mds.retired() => Some(why.into()),
         }
     });
     let Some(why) = failed else {
@@ -109,15 +128,17 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         runtime.block_on(mds.shutdown());
         return Ok(());
     };
-    tracing::error!(
-        why,
-        "metadata server has failed and exits: see why, check the disk, then start it again"
-    );
+    if !why.is::<Retired>() {
+        tracing::error!(
+            why = why.to_string(),
+            "metadata server has failed and exits: see why, check the disk, then start it again"
+        );
+    }
     // The process must exit even if the disk hangs.
     let shutdown = runtime.spawn(mds.shutdown());
     if runtime.block_on(async { tokio::time::timeout(END_LIMIT, shutdown).await }).is_err() {
         tracing::warn!("exiting although disk operations are still running");
     }
     runtime.shutdown_background();
-    anyhow::bail!(why)
+    Err(why)
 }

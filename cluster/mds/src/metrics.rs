@@ -5,6 +5,7 @@
 use crate::cluster::counts::Counts;
 use crate::command::Outcome;
 use crate::health::{Condition, Warning, Writes};
+use crate::members::seats::{Seat, Seats};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -83,6 +84,8 @@ pub struct Metrics {
     writes: Family<State, Gauge>,
     warnings: Family<Kind, Gauge>,
     level: Gauge,
+    leader: Gauge,
+    members: Family<State, Gauge>,
 }
 
 /// Values of all gauges.
@@ -125,6 +128,8 @@ impl Metrics {
             writes: Family::default(),
             warnings: Family::default(),
             level: Gauge::default(),
+            leader: Gauge::default(),
+            members: Family::default(),
         };
         registry.register(
             "spline_warning",
@@ -148,6 +153,8 @@ impl Metrics {
         mds.register("warnings", "1 for each kind of warning that cluster status shows now", m.warnings);
         mds.register("strangers", "Calls refused because they are meant for another cluster", m.strangers);
         mds.register("cluster_level", "The cluster's level", m.level);
+        mds.register("leader", "1 while this server leads", m.leader);
+        mds.register("members", "Metadata servers, by state; 0 unless this one leads", m.members);
         metrics
     }
 
@@ -160,6 +167,27 @@ impl Metrics {
     /// Counts an operator that was started.
     pub fn operator(&self, method: &'static str) {
         self.operators_started.get_or_create(&Method { method }).inc();
+    }
+
+    /// Sets the gauges of the metadata servers; `None` if this one does not lead.
+    pub fn members(&self, seats: Option<&Seats>) {
+        self.leader.set(seats.is_some().into());
+        let set = |state, is_so: fn(&Seat) -> bool| {
+            self.members
+                .get_or_create(&State { state })
+                .set(seats.map_or(0, |seats| seats.those(is_so).len() as i64));
+        };
+        set("voters", |seat| seat.votes);
+        set("answering", |seat| seat.votes && seat.is_ready());
+        set("learners", |seat| !seat.votes);
+    }
+
+    /// Takes back what the gauges say of the cluster, because only the leader knows it.
+    pub fn clear(&self) {
+        self.set(&Levels::default());
+        self.chunkservers.clear();
+        self.copysets.clear();
+        self.writes.clear();
     }
 
     /// Sets the gauges.

@@ -1,21 +1,22 @@
-//! The gRPC server of `mds.proto`. Each of its three services converts messages to typed calls, and their results to messages.
+//! The gRPC server of `mds.proto`. Each of its services converts messages to typed calls, and their results to messages.
 //!
 //! Called by tonic. One module for each service: `volumes`, `sessions`, `cluster`. This file has what they share: the router, and the
 //! counting and timing of requests. The generated types stop here. [`crate::refusal`] turns a refusal into a gRPC status.
 //! Must never know: how anything is decided.
 
 mod cluster;
+mod members;
+pub mod peers;
 mod sessions;
 mod volumes;
 
-use crate::cluster::Cluster;
-use crate::context::Context;
+use crate::members::Members;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::session::Sessions;
-use crate::volume::Volumes;
+use crate::term::{Term, Terms};
 use spline_rpc::caller::Callers;
 use spline_rpc::cluster_id::{ClusterId, Named, Refused};
 use spline_rpc::guard::Guarded;
+use spline_rpc::leader;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
 use std::sync::Arc;
@@ -26,30 +27,38 @@ use tonic::{Response, Status};
 /// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its sender leads.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// Serves all three services.
+/// Serves all services.
 #[derive(Clone)]
 pub struct Service {
-    context: Arc<Context>,
-    volumes: Volumes,
-    sessions: Sessions,
-    cluster: Cluster,
+    terms: Arc<Terms>,
+    members: Arc<Members>,
 }
 
 impl Service {
-    /// Uses the shared context. The schedulers' tick uses the same `cluster`.
-    pub fn new(context: Arc<Context>, cluster: Cluster) -> Self {
-        let volumes = Volumes::new(Arc::clone(&context));
-        let sessions = Sessions::new(Arc::clone(&context));
-        Self { context, volumes, sessions, cluster }
+    /// Serves within the terms of this server.
+    pub fn new(terms: Arc<Terms>, members: Arc<Members>) -> Self {
+        Self { terms, members }
+    }
+
+    /// The term in which a request is served. If this server does not lead, the answer tells the caller of the others.
+    async fn term(&self) -> Result<Arc<Term>, Status> {
+        self.terms.current().await.map_err(|refusal| match refusal.kind {
+            RefusalKind::Unavailable => {
+                leader::not_leader(self.members.why_not_leading(), &self.members.addresses())
+            }
+            _ => refusal.into(),
+        })
     }
 
     /// The services as a tonic router. `id` is the id of the cluster.
     pub fn router(self, id: &ClusterId) -> Router {
-        let strangers = self.context.metrics.strangers.clone();
-        let context = Arc::clone(&self.context);
+        let strangers = self.terms.metrics.strangers.clone();
+        let terms = Arc::clone(&self.terms);
         let refused: Refused = Arc::new(move |other| {
             strangers.inc();
-            context.topology().stranger_came(Instant::now());
+            if let Some(term) = terms.last() {
+                term.context.topology().stranger_came(Instant::now());
+            }
             tracing::warn!(
                 cluster = %other.answered,
                 expected = %other.expected,
@@ -57,12 +66,14 @@ impl Service {
                  do they have the right address?"
             );
         });
+        let members = pb::members_server::MembersServer::new(self.clone());
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let cluster =
             pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
         let callers = Arc::new(Callers::new());
         tonic::transport::Server::builder()
+            .add_service(Named::new(Guarded::new(members, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(cluster, &callers), id.clone(), refused))
@@ -77,8 +88,13 @@ impl Service {
         let start = Instant::now();
         let result = work.await;
         let code = result.as_ref().map_or_else(|refusal| refusal.kind.name(), |_| "ok");
-        self.context.metrics.request(method, code, start.elapsed());
-        result.map(Response::new).map_err(|refusal| {
+        self.terms.metrics.request(method, code, start.elapsed());
+        let respond = |message| {
+            let mut response = Response::new(message);
+            leader::name_servers(response.metadata_mut(), &self.members.addresses());
+            response
+        };
+        result.map(respond).map_err(|refusal| {
             if refusal.kind == RefusalKind::Internal {
                 tracing::error!(method, %refusal, "request failed");
             } else {

@@ -7,6 +7,7 @@
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and `copysets` carry out commands.
 
 mod copysets;
+pub mod members;
 pub mod placing;
 pub mod record;
 pub mod rows;
@@ -58,6 +59,7 @@ impl MetaState {
                 self.changed.insert(Key::Counters);
                 Ok(Answer::Done)
             }
+            Command::Members(command) => self.change_members(command),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Restore { now_ms } => {
                 self.restore(*now_ms);

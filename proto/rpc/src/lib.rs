@@ -2,7 +2,7 @@
 //!
 //! Called by the `service` modules of the processes and by the cluster client. Knows: the `.proto` files, the [`spline_types::Fault`] that
 //! a gRPC status stands for ([`fault`]), for which cluster a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`rights`],
-//! [`caller`]).
+//! [`caller`]). [`leader`] finds the metadata server that leads.
 //! Must never know: the data plane, raft, which process serves a call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the chunkserver's heartbeat and the command
@@ -12,6 +12,7 @@ pub mod caller;
 pub mod cluster_id;
 pub mod fault;
 pub mod guard;
+pub mod leader;
 pub mod rights;
 
 /// `spline.mds.v1`: volumes, sessions, cluster.

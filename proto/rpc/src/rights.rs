@@ -13,6 +13,8 @@ pub enum Role {
     Gateway,
     /// A chunkserver.
     Chunkserver,
+    /// A metadata server.
+    Mds,
 }
 
 impl Role {
@@ -23,6 +25,7 @@ impl Role {
             Self::Admin => "admins",
             Self::Gateway => "gateways",
             Self::Chunkserver => "chunkservers",
+            Self::Mds => "metadata servers",
         }
     }
 }
@@ -59,6 +62,12 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Cluster/ScrubStatus", Role::Reader, "look at the check of the disks"),
     right("spline.mds.v1.Cluster/Register", Role::Chunkserver, "join the cluster as a chunkserver"),
     right("spline.mds.v1.Cluster/Heartbeat", Role::Chunkserver, "report as a chunkserver"),
+    right("spline.mds.v1.Members/List", Role::Reader, "look at the metadata servers"),
+    right("spline.mds.v1.Members/Settings", Role::Reader, "look at the cluster's settings"),
+    right("spline.mds.v1.Members/Set", Role::Admin, "change the cluster's settings"),
+    right("spline.mds.v1.Members/Remove", Role::Admin, "remove a metadata server"),
+    right("spline.mds.v1.Members/Join", Role::Mds, "join the cluster as a metadata server"),
+    right("spline.mds.v1.Members/Greet", Role::Mds, "speak as a metadata server"),
     right("spline.mds.v1.Sessions/Open", Role::Gateway, "open a volume as a gateway"),
     right("spline.mds.v1.Sessions/Renew", Role::Gateway, "keep volumes open as a gateway"),
     right("spline.mds.v1.Sessions/Close", Role::Gateway, "close a volume as a gateway"),

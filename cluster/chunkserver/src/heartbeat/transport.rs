@@ -8,15 +8,17 @@ use crate::identity::Identity;
 use crate::scrub::{Progress, Wanted};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
+use spline_rpc::leader::{Call, Failure, Leader, Repeat};
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::{self as pb, operator::Change};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Response, Status};
+use tonic::Code;
 
-/// Longest wait for a connection. Then the next server is tried.
-const CONNECT: Duration = Duration::from_secs(1);
+/// The file with the addresses that the metadata servers have listed.
+const SERVERS_FILE: &str = "mds.servers";
 /// Longest wait for an answer: a little more than two heartbeats, so that a slow leader is not asked twice.
 const ANSWER: Duration = Duration::from_millis(2500);
 
@@ -53,11 +55,22 @@ pub struct Registered {
     pub level: Level,
 }
 
-/// Talks to one of the metadata servers at a time.
+impl From<Failure> for MdsError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Refused { status, .. } if status.code() == Code::FailedPrecondition => {
+                Self::Refused(status.message().to_owned())
+            }
+            Failure::Refused { status, .. } => Self::Unavailable(cause_of(&status)),
+            Failure::OtherCluster { address, other } => Self::OtherCluster { other, address },
+            Failure::Unreachable { tried } => Self::Unavailable(tried),
+        }
+    }
+}
+
+/// Talks to the metadata server that leads.
 pub struct MdsClient {
-    addresses: Vec<String>,
-    at: usize,
-    client: Option<ClusterClient<Channel>>,
+    leader: Arc<Leader>,
     /// The cluster to which the data directory belongs; `None` before it has registered.
     cluster: Option<ClusterId>,
     /// The newest state of the metadata that a server has told.
@@ -67,15 +80,21 @@ pub struct MdsClient {
 impl MdsClient {
     /// Makes a client of the servers at `addresses` (`host:port`). `cluster` is the cluster of the data
     /// directory, empty if it has none yet. The client connects when it is used.
-    pub fn new(addresses: Vec<String>, cluster: &str, seen: Revision) -> Self {
-        Self { addresses, at: 0, client: None, cluster: cluster.parse().ok(), seen }
+    pub fn new(addresses: Vec<String>, cluster: &str, seen: Revision, data_dir: &Path) -> Self {
+        let leader = Arc::new(Leader::new(addresses, ANSWER).remembering(data_dir.join(SERVERS_FILE)));
+        Self { leader, cluster: cluster.parse().ok(), seen }
+    }
+
+    /// The way to the leader, for other calls of this process.
+    pub fn leader(&self) -> Arc<Leader> {
+        Arc::clone(&self.leader)
     }
 
     /// Requests an id for a formatted directory. From then on only servers of that cluster are accepted. If
     /// `zone` is empty, the chunkserver keeps the zone that the cluster knows.
     ///
     /// # Errors
-    /// Why no server gave an id. The next call tries the next server.
+    /// Why no server gave an id.
     pub async fn register(
         &mut self,
         address: &str,
@@ -83,7 +102,7 @@ impl MdsClient {
         identity: &Identity,
         election_max_ms: u64,
     ) -> Result<Registered, MdsError> {
-        let request = self.named(pb::RegisterRequest {
+        let request = pb::RegisterRequest {
             newest_level: Level::newest().get(),
             address: address.to_owned(),
             zone: if zone.is_empty() { ZONE } else { zone }.to_owned(),
@@ -91,18 +110,19 @@ impl MdsClient {
             replaces_store: identity.replaces.clone(),
             election_max_ms,
             keeps_zone: zone.is_empty(),
-        });
-        let reply = match self.client() {
-            Ok(client) => client.register(request).await,
-            Err(error) => Err(error),
         };
-        let reply = self.judge(reply)?;
+        let send = |channel, request| async move { ClusterClient::new(channel).register(request).await };
+        let answer = self.leader.ask(self.call(), request, send).await?;
+        let reply = answer.message;
         if reply.chunkserver_id == 0 {
             return Err(MdsError::Unavailable("the metadata server gave id 0".into()));
         }
         // An older server does not name its cluster with each answer, but does so in this one.
         let cluster = reply.cluster_id.parse().ok();
-        self.believe(cluster.as_ref()).inspect_err(|_| self.turn())?;
+        if let Some(own) = &self.cluster {
+            own.check(cluster.as_ref())
+                .map_err(|other| MdsError::OtherCluster { other, address: answer.address })?;
+        }
         self.cluster = cluster;
         let level = Level::new(reply.level);
         level.is_known().map_err(MdsError::Refused)?;
@@ -112,18 +132,15 @@ impl MdsClient {
     /// Sends a report and returns the orders.
     ///
     /// # Errors
-    /// Why no server answered. The next call tries the next server.
+    /// Why no server answered.
     pub async fn heartbeat(&mut self, report: Report) -> Result<Orders, MdsError> {
         let Revision { history, revision } = self.seen;
-        let request = self.named(pb::HeartbeatRequest { history, revision, ..request_of(report) });
-        let reply = match self.client() {
-            Ok(client) => client.heartbeat(request).await,
-            Err(error) => Err(error),
-        };
-        let reply = self.judge(reply)?;
+        let request = pb::HeartbeatRequest { history, revision, ..request_of(report) };
+        let send = |channel, request| async move { ClusterClient::new(channel).heartbeat(request).await };
+        let answer = self.leader.ask(self.call(), request, send).await?;
+        let reply = answer.message;
         let told = Revision { history: reply.history, revision: reply.revision };
         if told < self.seen {
-            self.turn();
             return Err(MdsError::Refused(format!(
                 "its metadata is older than before, so its orders are ignored; was it restored from an old copy: told={}.{} seen={}.{}",
                 told.history, told.revision, self.seen.history, self.seen.revision
@@ -139,57 +156,8 @@ impl MdsClient {
         self.seen
     }
 
-    /// Makes a request that names the cluster for which it is meant.
-    fn named<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Some(cluster) = &self.cluster {
-            cluster.attach(request.metadata_mut());
-        }
-        request
-    }
-
-    fn client(&mut self) -> Result<&mut ClusterClient<Channel>, Status> {
-        if self.client.is_none() {
-            let address = self.addresses.get(self.at);
-            let address =
-                address.ok_or_else(|| Status::unavailable("no metadata server is configured, set mds"))?;
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
-                Status::unavailable(format!("not an address: value={address:?} error={error}"))
-            })?;
-            let endpoint = endpoint.connect_timeout(CONNECT).timeout(ANSWER).tcp_nodelay(true);
-            // The connection is made by the first call. If it fails, that is handled like any failed call.
-            let channel = endpoint.connect_lazy();
-            self.client = Some(ClusterClient::new(channel));
-        }
-        self.client.as_mut().ok_or_else(|| Status::unavailable("not connected"))
-    }
-
-    /// Checks that the answer is not from another cluster than that of the data directory.
-    fn believe(&self, named: Option<&ClusterId>) -> Result<(), MdsError> {
-        let checked = self.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check(named));
-        checked.map_err(|other| MdsError::OtherCluster {
-            other,
-            address: self.addresses.get(self.at).cloned().unwrap_or_default(),
-        })
-    }
-
-    /// Evaluates an answer. After a failure, the next call tries the next server.
-    fn judge<T>(&mut self, answer: Result<Response<T>, Status>) -> Result<T, MdsError> {
-        let metadata = answer.as_ref().map_or_else(Status::metadata, Response::metadata);
-        let believed = self.believe(ClusterId::named_in(metadata).as_ref());
-        let judged = believed.and_then(|()| {
-            answer.map(Response::into_inner).map_err(|status| match status.code() {
-                Code::FailedPrecondition => MdsError::Refused(status.message().to_owned()),
-                _ => MdsError::Unavailable(cause_of(&status)),
-            })
-        });
-        judged.inspect_err(|_| self.turn())
-    }
-
-    /// Makes the next call try the next server.
-    fn turn(&mut self) {
-        self.client = None;
-        self.at = (self.at + 1) % self.addresses.len().max(1);
+    fn call(&self) -> Call<'_> {
+        Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless }
     }
 }
 

@@ -1,7 +1,6 @@
 //! Calls of the metadata servers over gRPC. Generated types stop here. Must never know what the answers are used for.
 //!
-//! The server that answered last is asked first; the others follow when it can not be reached, or belongs to another cluster
-//! than this client's sessions ([`home`]).
+//! Answers of another cluster than that of this client's sessions are ignored ([`home`]).
 
 mod home;
 mod place;
@@ -17,6 +16,7 @@ use place::Place;
 use seen::{Revision, Seen};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
+use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
@@ -28,23 +28,18 @@ use spline_types::{
 use spline_wire::Party;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 /// Largest answer, bytes. The segments of a volume of 64 TiB take about 10 MB.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Longest wait for a connection. A running server answers sooner.
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// The metadata servers of a cluster.
 pub(crate) struct Mds {
-    servers: Vec<Server>,
-    timeout: Duration,
-    /// The server that answered last.
-    preferred: AtomicUsize,
+    leader: Leader,
     home: Home,
     place: Place,
     seen: Seen,
@@ -53,39 +48,22 @@ pub(crate) struct Mds {
     metrics: Arc<Metrics>,
 }
 
-struct Server {
-    address: String,
-    /// Created at the first call, because that needs a running runtime.
-    channel: OnceLock<Channel>,
-}
-
 /// The origin of an answer.
-struct Source<'a> {
-    address: &'a str,
+struct Source {
+    address: String,
     /// The cluster that the server names; `None` for builds that name none.
     cluster: Option<ClusterId>,
 }
 
-impl Server {
-    fn channel(&self) -> Result<Channel, String> {
-        if let Some(channel) = self.channel.get() {
-            return Ok(channel.clone());
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.address))
-            .map_err(|error| format!("not an address, write host:port: {error}"))?;
-        Ok(self.channel.get_or_init(|| endpoint.connect_timeout(CONNECT_LIMIT).connect_lazy()).clone())
-    }
-}
-
 impl Mds {
     pub(super) fn new(config: &ClientConfig, metrics: Arc<Metrics>) -> Self {
-        let server = |address: &String| Server { address: address.clone(), channel: OnceLock::new() };
-        let servers = config.mds.iter().map(server).collect();
+        let mut leader = Leader::new(config.mds.clone(), config.mds_timeout);
+        if let Some(file) = &config.cluster_file {
+            leader = leader.remembering(file.with_extension("servers"));
+        }
         let home = Home::remembered(config.cluster_file.as_deref());
         let place = Place::beside(config.cluster_file.as_deref());
-        let (preferred, given_back) = (AtomicUsize::new(0), AtomicBool::new(true));
-        let seen = Seen::default();
-        Self { servers, timeout: config.mds_timeout, preferred, home, place, seen, given_back, metrics }
+        Self { leader, home, place, seen: Seen::default(), given_back: AtomicBool::new(true), metrics }
     }
 
     /// The cluster that has opened a session for this client, or for the previous process.
@@ -122,15 +100,12 @@ impl Mds {
             revision,
         };
         let (from, reply) = self
-            .ask("open", |channel| {
-                let request = self.timed(request.clone());
-                async move { sessions(channel).open(request).await }
-            })
+            .ask("open", request, |channel, request| async move { sessions(channel).open(request).await })
             .await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
         let opened =
-            opened(reply).map_err(|what| MetaError::BadReply { address: from.address.into(), what })?;
-        self.home.settle(from.cluster.as_ref()).map_err(|other| self.home.refusal(from.address, other))?;
+            opened(reply).map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
+        self.home.settle(from.cluster.as_ref()).map_err(|other| self.home.refusal(&from.address, other))?;
         Ok(opened)
     }
 
@@ -144,17 +119,14 @@ impl Mds {
         let (gateway, place) = (gateway.into(), self.place.text());
         let request = pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
         let (from, reply) = self
-            .ask("renew", |channel| {
-                let request = self.timed(request.clone());
-                async move { sessions(channel).renew(request).await }
-            })
+            .ask("renew", request, |channel, request| async move { sessions(channel).renew(request).await })
             .await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
         // A session may have been opened while the metadata server was an older build that does not name its cluster.
         if reply.sessions.iter().any(|session| !session.lost) {
             self.home
                 .settle(from.cluster.as_ref())
-                .map_err(|other| self.home.refusal(from.address, other))?;
+                .map_err(|other| self.home.refusal(&from.address, other))?;
         }
         let sessions = reply.sessions.into_iter().map(|session| RenewedSession {
             volume: VolumeId::new(session.volume_id),
@@ -174,11 +146,8 @@ impl Mds {
     pub(crate) async fn close(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
         self.given_back.store(false, Ordering::Release);
         let request = pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get() };
-        self.ask("close", |channel| {
-            let request = self.timed(request);
-            async move { sessions(channel).close(request).await }
-        })
-        .await?;
+        self.ask("close", request, |channel, request| async move { sessions(channel).close(request).await })
+            .await?;
         self.given_back.store(true, Ordering::Release);
         Ok(())
     }
@@ -192,9 +161,8 @@ impl Mds {
         let request =
             pb::AllocateSegmentRequest { volume_id: volume.get(), epoch: epoch.get(), index: index.get() };
         let (from, reply) = self
-            .ask("allocate", |channel| {
-                let request = self.timed(request);
-                async move { sessions(channel).allocate_segment(request).await }
+            .ask("allocate", request, |channel, request| async move {
+                sessions(channel).allocate_segment(request).await
             })
             .await?;
         match segment(reply) {
@@ -202,14 +170,13 @@ impl Mds {
             Ok((seen, _)) => Err(format!("asked for segment={index}, got segment={seen}")),
             Err(what) => Err(what),
         }
-        .map_err(|what| MetaError::BadReply { address: from.address.into(), what })
+        .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })
     }
 
     pub(super) async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {
         let request = pb::RoutesRequest { copysets: copysets.iter().map(|id| id.get()).collect() };
         let (_, reply) = self
-            .ask("routes", |channel| {
-                let request = self.timed(request.clone());
+            .ask("routes", request, |channel, request| {
                 let client = ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
                 async move { { client }.routes(request).await }
             })
@@ -235,78 +202,43 @@ impl Mds {
     }
 
     /// Refuses an answer that is based on older data than the client had seen before the call.
-    fn judge(&self, from: &Source<'_>, told: Revision, answered: Revision) -> Result<(), MetaError> {
+    fn judge(&self, from: &Source, told: Revision, answered: Revision) -> Result<(), MetaError> {
         self.seen.judge(from.cluster.as_ref(), told, answered).map_err(|message| MetaError::Refused {
-            address: from.address.into(),
+            address: from.address.clone(),
             fault: Fault::Unavailable(Unavailable::Unreachable),
             message,
         })
     }
 
-    fn timed<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        request.set_timeout(self.timeout);
-        if let Some(cluster) = self.home.id() {
-            cluster.attach(request.metadata_mut());
-        }
-        request
-    }
-
-    /// Asks the servers in turn until one of this client's cluster answers. Also returns which one did.
-    async fn ask<T, F>(
+    /// Asks the leader of this client's cluster. Also returns which server has answered.
+    async fn ask<M: Clone, T, F>(
         &self,
         call: &'static str,
-        ask: impl Fn(Channel) -> F,
-    ) -> Result<(Source<'_>, T), MetaError>
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<(Source, T), MetaError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let first = self.preferred.load(Ordering::Relaxed);
-        let (mut tried, mut stranger) = (Vec::new(), None);
-        for place in (0..self.servers.len()).map(|turn| (first + turn) % self.servers.len()) {
-            let server = &self.servers[place];
-            let asked = match server.channel() {
-                // The deadline in the request has no effect on a server that does not respond at all.
-                Ok(channel) => tokio::time::timeout(self.timeout, ask(channel))
-                    .await
-                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))),
-                Err(why) => Err(Status::unavailable(why)),
-            };
-            let metadata = asked.as_ref().map_or_else(Status::metadata, Response::metadata);
-            let cluster = ClusterId::named_in(metadata);
-            if let Err(other) = self.home.check(cluster.as_ref()) {
-                self.metrics.mds_called(call, "other_cluster");
-                let refusal = self.home.refusal(&server.address, other);
+        let cluster = self.home.id();
+        let asked = self
+            .leader
+            .ask(Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless }, message, send)
+            .await;
+        let (outcome, answer) = match asked {
+            Ok(Answered { message, address, cluster }) => ("ok", Ok((Source { address, cluster }, message))),
+            Err(Failure::Refused { address, status }) => ("refused", Err(refused(&address, &status))),
+            Err(Failure::Unreachable { tried }) => ("unreachable", Err(MetaError::Unreachable { tried })),
+            Err(Failure::OtherCluster { address, other }) => {
+                let refusal = self.home.refusal(&address, other);
                 tracing::warn!(
                     "answers of a metadata server are ignored, open volumes are still served: {refusal}"
                 );
-                stranger = Some(refusal);
-                continue;
+                ("other_cluster", Err(refusal))
             }
-            let status = match asked {
-                Ok(response) => {
-                    self.metrics.mds_called(call, "ok");
-                    self.preferred.store(place, Ordering::Relaxed);
-                    let from = Source { address: &server.address, cluster };
-                    return Ok((from, response.into_inner()));
-                }
-                Err(status) => status,
-            };
-            if !unreachable(&status) {
-                self.metrics.mds_called(call, "refused");
-                self.preferred.store(place, Ordering::Relaxed);
-                return Err(refused(&server.address, &status));
-            }
-            self.metrics.mds_called(call, "unreachable");
-            tried.push(format!("{}: {}", server.address, cause_of(&status)));
-        }
-        if let Some(refusal) = stranger {
-            return Err(refusal);
-        }
-        if tried.is_empty() {
-            tried.push("no address is configured".into());
-        }
-        Err(MetaError::Unreachable { tried: tried.join("; ") })
+        };
+        self.metrics.mds_called(call, outcome);
+        answer
     }
 }
 
@@ -316,13 +248,6 @@ fn sessions(channel: Channel) -> SessionsClient<Channel> {
 
 const fn session_ref(volume: VolumeId, epoch: Epoch) -> pb::SessionRef {
     pb::SessionRef { volume_id: volume.get(), epoch: epoch.get() }
-}
-
-/// Whether to ask another server, because this one is gone, slow, or not the leader of its group. A status with a source comes from a
-/// broken connection on this side, and may have any code.
-fn unreachable(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted)
-        || std::error::Error::source(status).is_some()
 }
 
 fn refused(address: &str, status: &Status) -> MetaError {

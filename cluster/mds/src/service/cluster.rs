@@ -39,10 +39,11 @@ impl pb::cluster_server::Cluster for Service {
             replaces: Some(asked.replaces_store).filter(|store| !store.is_empty()),
             newest_level: Level::new(asked.newest_level),
         };
+        let term = self.term().await?;
         self.serve("cluster.register", async {
-            let id = self.cluster.register(asked, caller).await?;
+            let id = term.cluster.register(asked, caller).await?;
             let (cluster_id, level) =
-                self.context.ledger.peek(|state| (state.cluster().to_owned(), state.level()));
+                term.context.ledger.peek(|state| (state.cluster().to_owned(), state.level()));
             Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })
         })
         .await
@@ -55,6 +56,7 @@ impl pb::cluster_server::Cluster for Service {
         let caller = Caller::of(request.remote_addr(), request.local_addr());
         let asked = request.into_inner();
         let id = ChunkserverId::new(asked.chunkserver_id);
+        let term = self.term().await?;
         self.serve("cluster.heartbeat", async {
             let heartbeat = Heartbeat {
                 capacity: asked.capacity_bytes,
@@ -83,9 +85,9 @@ impl pb::cluster_server::Cluster for Service {
                 scrub: asked.scrub.map(scrub_report),
                 has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
             };
-            let orders = self.cluster.heartbeat(from, heartbeat).await?;
-            let now = self.context.ledger.revision();
-            let level = self.context.ledger.peek(MetaState::level).get();
+            let orders = term.cluster.heartbeat(from, heartbeat).await?;
+            let now = term.context.ledger.revision();
+            let level = term.context.ledger.peek(MetaState::level).get();
             Ok(pb::HeartbeatReply {
                 history: now.history,
                 revision: now.index,
@@ -98,11 +100,12 @@ impl pb::cluster_server::Cluster for Service {
 
     async fn routes(&self, request: Request<pb::RoutesRequest>) -> Result<Response<pb::RoutesReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("cluster.routes", async {
             let now = Instant::now();
-            self.context
+            term.context
                 .ledger
-                .read(|state| routes_reply(state, &self.context.topology(), &asked.copysets, now))
+                .read(|state| routes_reply(state, &term.context.topology(), &asked.copysets, now))
                 .await
         })
         .await
@@ -113,13 +116,14 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::RemoveChunkserverRequest>,
     ) -> Result<Response<pb::RemoveChunkserverReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("cluster.remove", async {
             if !asked.lost {
                 return Err(Refusal::invalid(
                     "a chunkserver can only be removed if its disk is lost: if it is, confirm that with spline cluster rm ID --lost",
                 ));
             }
-            let copysets = self.cluster.lose(ChunkserverId::new(asked.chunkserver_id)).await?;
+            let copysets = term.cluster.lose(ChunkserverId::new(asked.chunkserver_id)).await?;
             Ok(pb::RemoveChunkserverReply { copysets })
         })
         .await
@@ -130,8 +134,10 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::UpgradeClusterRequest>,
     ) -> Result<Response<pb::UpgradeClusterReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("cluster.upgrade", async {
-            let (from, level) = self.cluster.raise_level(asked.force).await?;
+            self.members.know_newest_level()?;
+            let (from, level) = term.cluster.raise_level(asked.force).await?;
             Ok(pb::UpgradeClusterReply { level: level.get(), from: from.get() })
         })
         .await
@@ -139,13 +145,14 @@ impl pb::cluster_server::Cluster for Service {
 
     async fn scrub(&self, request: Request<pb::ScrubRequest>) -> Result<Response<pb::ScrubReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("cluster.scrub", async {
             let volume = Some(&asked.volume)
                 .filter(|name| !name.is_empty())
                 .map(|name| super::name(name))
                 .transpose()?;
-            self.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
-            self.cluster.scrub_status().await.map(scrub_reply)
+            term.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
+            term.cluster.scrub_status().await.map(scrub_reply)
         })
         .await
     }
@@ -154,14 +161,16 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         _: Request<pb::ScrubStatusRequest>,
     ) -> Result<Response<pb::ScrubReply>, Status> {
-        self.serve("cluster.scrub_status", async { self.cluster.scrub_status().await.map(scrub_reply) }).await
+        let term = self.term().await?;
+        self.serve("cluster.scrub_status", async { term.cluster.scrub_status().await.map(scrub_reply) }).await
     }
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusReply>, Status> {
+        let term = self.term().await?;
         self.serve("cluster.status", async {
             let now = Instant::now();
-            let config = &self.context.config;
-            self.context.ledger.read(|state| status_reply(state, &self.context.topology(), config, now)).await
+            let config = &term.context.config;
+            term.context.ledger.read(|state| status_reply(state, &term.context.topology(), config, now)).await
         })
         .await
     }

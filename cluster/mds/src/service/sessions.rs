@@ -17,22 +17,23 @@ impl pb::sessions_server::Sessions for Service {
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("sessions.open", async {
-            self.context.seen(Revision { history: asked.history, index: asked.revision })?;
+            term.context.seen(Revision { history: asked.history, index: asked.revision })?;
             let (resumes, known) = (asked.resumed_epoch.map(Epoch::new), asked.known_id.map(VolumeId::new));
             let volume_name = name(&asked.volume)?;
             let newest = asked.newest_epoch.map(Epoch::new);
             let level = Level::new(asked.newest_level);
             let gateway = Gateway { id: asked.gateway, place: asked.place, level };
             let opened =
-                self.sessions.open(&volume_name, &gateway, asked.force, resumes, known, newest).await?;
+                term.sessions.open(&volume_name, &gateway, asked.force, resumes, known, newest).await?;
             let info = VolumeInfo {
                 segments: opened.segments.len() as u32,
                 lease_left: opened.lease,
                 bytes_stored: 0,
                 volume: opened.volume,
             };
-            let now = self.context.ledger.revision();
+            let now = term.context.ledger.revision();
             Ok(pb::OpenSessionReply {
                 volume: Some(volume(&info)),
                 epoch: opened.epoch.get(),
@@ -52,15 +53,16 @@ impl pb::sessions_server::Sessions for Service {
         request: Request<pb::RenewSessionsRequest>,
     ) -> Result<Response<pb::RenewSessionsReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("sessions.renew", async {
-            self.context.seen(Revision { history: asked.history, index: asked.revision })?;
+            term.context.seen(Revision { history: asked.history, index: asked.revision })?;
             let sessions: Vec<_> = asked
                 .sessions
                 .iter()
                 .map(|session| (VolumeId::new(session.volume_id), Epoch::new(session.epoch)))
                 .collect();
             let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::FIRST };
-            let judged = self.sessions.renew(&gateway, &sessions).await?;
+            let judged = term.sessions.renew(&gateway, &sessions).await?;
             let renewed = sessions.iter().zip(judged).map(|((id, epoch), renewed)| {
                 let of = pb::RenewedSession { volume_id: id.get(), epoch: epoch.get(), ..Default::default() };
                 match renewed {
@@ -71,8 +73,8 @@ impl pb::sessions_server::Sessions for Service {
                     Renewed::Lost => pb::RenewedSession { lost: true, ..of },
                 }
             });
-            let lease_ms = millis(self.context.config.lease);
-            let Revision { history, index: revision } = self.context.ledger.revision();
+            let lease_ms = millis(term.context.config.lease);
+            let Revision { history, index: revision } = term.context.ledger.revision();
             Ok(pb::RenewSessionsReply { lease_ms, sessions: renewed.collect(), history, revision })
         })
         .await
@@ -83,8 +85,9 @@ impl pb::sessions_server::Sessions for Service {
         request: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("sessions.close", async {
-            self.sessions.close(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch)).await?;
+            term.sessions.close(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch)).await?;
             Ok(pb::CloseSessionReply {})
         })
         .await
@@ -95,9 +98,10 @@ impl pb::sessions_server::Sessions for Service {
         request: Request<pb::AllocateSegmentRequest>,
     ) -> Result<Response<pb::Segment>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("sessions.allocate_segment", async {
             let index = SegmentIndex::new(asked.index);
-            let copysets = self
+            let copysets = term
                 .sessions
                 .allocate(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch), index)
                 .await?;

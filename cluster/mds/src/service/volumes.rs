@@ -14,6 +14,7 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::CreateVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("volumes.create", async {
             let block_size = match asked.block_size {
                 0 => BlockSize::B512,
@@ -27,7 +28,7 @@ impl pb::volumes_server::Volumes for Service {
             };
             let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
             let (name, size) = (name(&asked.name)?, asked.size_bytes);
-            Ok(volume(&self.volumes.create(name, size, block_size, on_unavailable, limits).await?))
+            Ok(volume(&term.volumes.create(name, size, block_size, on_unavailable, limits).await?))
         })
         .await
     }
@@ -36,15 +37,17 @@ impl pb::volumes_server::Volumes for Service {
         &self,
         _: Request<pb::ListVolumesRequest>,
     ) -> Result<Response<pb::ListVolumesReply>, Status> {
+        let term = self.term().await?;
         self.serve("volumes.list", async {
-            Ok(pb::ListVolumesReply { volumes: self.volumes.list().await?.iter().map(volume).collect() })
+            Ok(pb::ListVolumesReply { volumes: term.volumes.list().await?.iter().map(volume).collect() })
         })
         .await
     }
 
     async fn get(&self, request: Request<pb::GetVolumeRequest>) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
-        self.serve("volumes.get", async { Ok(volume(&self.volumes.get(&name(&asked.name)?).await?)) }).await
+        let term = self.term().await?;
+        self.serve("volumes.get", async { Ok(volume(&term.volumes.get(&name(&asked.name)?).await?)) }).await
     }
 
     async fn resize(
@@ -52,8 +55,9 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::ResizeVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("volumes.resize", async {
-            Ok(volume(&self.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
+            Ok(volume(&term.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
         })
         .await
     }
@@ -63,9 +67,10 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::RenameVolumeRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("volumes.rename", async {
             let (old, new) = (name(&asked.name)?, name(&asked.new_name)?);
-            Ok(volume(&self.volumes.rename(&old, new, asked.force).await?))
+            Ok(volume(&term.volumes.rename(&old, new, asked.force).await?))
         })
         .await
     }
@@ -75,9 +80,10 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::SetLimitsRequest>,
     ) -> Result<Response<pb::Volume>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("volumes.set_limits", async {
             let changes = asked.changes.parse().map_err(Refusal::invalid)?;
-            Ok(volume(&self.volumes.set_limits(&name(&asked.name)?, changes).await?))
+            Ok(volume(&term.volumes.set_limits(&name(&asked.name)?, changes).await?))
         })
         .await
     }
@@ -87,8 +93,9 @@ impl pb::volumes_server::Volumes for Service {
         request: Request<pb::DeleteVolumeRequest>,
     ) -> Result<Response<pb::DeleteVolumeReply>, Status> {
         let asked = request.into_inner();
+        let term = self.term().await?;
         self.serve("volumes.delete", async {
-            self.volumes.delete(&name(&asked.name)?, asked.force).await?;
+            term.volumes.delete(&name(&asked.name)?, asked.force).await?;
             Ok(pb::DeleteVolumeReply {})
         })
         .await

@@ -27,6 +27,12 @@ pub struct Counters {
     /// The common `election_max_ms` of all chunkservers; 0 before the first one has registered.
     #[serde(default)]
     pub election_max_ms: u64,
+    /// The metadata servers.
+    #[serde(default, skip_serializing_if = "super::members::Roster::is_empty")]
+    pub members: super::members::Roster,
+    /// Settings that hold on all of them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: crate::config::Settings,
     /// 0 before the first restore from a backup. Grows with each restore.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub history: u64,

@@ -41,11 +41,6 @@ impl Home {
         self.lock().clone()
     }
 
-    /// Refuses an answer that names another cluster.
-    pub(super) fn check(&self, named: Option<&ClusterId>) -> Result<(), OtherCluster> {
-        self.lock().as_ref().map_or(Ok(()), |id| id.check(named))
-    }
-
     /// Remembers the cluster of a metadata server that has opened a session. Refused if another cluster was faster.
     pub(super) fn settle(&self, named: Option<&ClusterId>) -> Result<(), OtherCluster> {
         let Some(named) = named else { return Ok(()) };

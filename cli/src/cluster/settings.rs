@@ -1,0 +1,26 @@
+//! `spline cluster set`
+
+use crate::mds::MdsClient;
+use crate::output::{Output, WrongUsage, pairs};
+use std::collections::BTreeMap;
+
+/// Changes settings, each given as `KEY=VALUE`, and prints all.
+///
+/// # Errors
+/// Wrong usage; the metadata server's error, or that it does not answer.
+pub async fn run(settings: &[String], mds: &[String], output: Output) -> anyhow::Result<()> {
+    let mut changes = BTreeMap::new();
+    for setting in settings {
+        let wrong = || {
+            WrongUsage(format!(
+                "write each setting once, as KEY=VALUE, such as replicas=3: value={setting:?}"
+            ))
+        };
+        let (key, value) = setting.split_once('=').ok_or_else(wrong)?;
+        anyhow::ensure!(changes.insert(key.to_owned(), value.to_owned()).is_none(), wrong());
+    }
+    let all = MdsClient::connect_at_home(mds, output).await?.settings(changes).await?;
+    output.print(&all, |all| {
+        pairs(&all.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>())
+    })
+}

@@ -1,0 +1,97 @@
+//! Calls about the metadata servers themselves, and their settings.
+
+use super::MdsClient;
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::members_client::MembersClient;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long the status waits for a leader: for a server that hangs, and an election. Then any server tells what it knows.
+const LEADER_LIMIT: Duration = Duration::from_secs(4);
+
+/// The metadata servers, as `mds status` shows them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Group {
+    /// The leader's id; `null` if none answers.
+    pub leader: Option<u32>,
+    /// Grows with each election.
+    pub term: u64,
+    /// The servers.
+    pub members: Vec<Member>,
+    /// Problems and their remedies.
+    pub warnings: Vec<String>,
+}
+
+/// A metadata server.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Member {
+    /// Its id.
+    pub id: u32,
+    /// `leader`, `follower` or `learner`.
+    pub role: String,
+    /// Where it is reached.
+    pub address: String,
+    /// Entries of the leader's log that it lacks.
+    pub behind: Option<u64>,
+    /// Milliseconds since it answered.
+    pub heard_ms: Option<u64>,
+    /// Its version.
+    pub version: String,
+}
+
+impl MdsClient {
+    /// The metadata servers.
+    pub async fn members(&self) -> anyhow::Result<Group> {
+        let ask = |from_leader| {
+            self.look(pb::ListMembersRequest { from_leader }, |to, request| async {
+                MembersClient::new(to).list(request).await
+            })
+        };
+        let reply = match tokio::time::timeout(LEADER_LIMIT, ask(true)).await {
+            Ok(reply) => reply?,
+            Err(_) => ask(false).await?,
+        };
+        let member = |pb::MemberStatus { id, role, address, behind, heard_ms, version }| Member {
+            id,
+            role,
+            address,
+            behind,
+            heard_ms,
+            version,
+        };
+        let members: Vec<Member> = reply.members.into_iter().map(member).collect();
+        let leader = members.iter().find(|member| member.role == "leader").map(|member| member.id);
+        Ok(Group { leader, term: reply.term, members, warnings: reply.warnings })
+    }
+
+    /// Begins to remove a metadata server.
+    pub async fn remove_member(&self, id: u32) -> anyhow::Result<()> {
+        self.change(pb::RemoveMemberRequest { id }, |to, request| async {
+            MembersClient::new(to).remove(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Makes these changes to the cluster's settings, and returns all settings.
+    pub async fn settings(
+        &self,
+        changes: BTreeMap<String, String>,
+    ) -> anyhow::Result<BTreeMap<String, String>> {
+        let changes = pb::ClusterSettings { values: changes.into_iter().collect() };
+        let all = match changes.values.is_empty() {
+            true => {
+                self.look(pb::SettingsRequest {}, |to, request| async {
+                    MembersClient::new(to).settings(request).await
+                })
+                .await?
+            }
+            false => {
+                self.change(changes, |to, request| async { MembersClient::new(to).set(request).await })
+                    .await?
+            }
+        };
+        Ok(all.values.into_iter().collect())
+    }
+}

@@ -1,0 +1,102 @@
+//! The keys of the configuration that are about the cluster, not about one server.
+//!
+//! They are stored in the metadata by `spline cluster set`, and when a second server joins, so that they do not change with the leader.
+//! A stored value wins over the configuration.
+
+use super::Config;
+use crate::state::MetaState;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The keys.
+const KEYS: [&str; 9] = [
+    "copysets",
+    "replicas",
+    "scatter_width",
+    "initial_chunkservers",
+    "lease",
+    "heartbeat",
+    "down_after",
+    "rebuild_after",
+    "operators_max",
+];
+
+/// Values by key, as people write them.
+pub type Settings = BTreeMap<String, String>;
+
+impl Config {
+    /// The values that are about the cluster.
+    pub fn settings(&self) -> Settings {
+        let all = serde_json::to_value(self).unwrap_or_default();
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        KEYS.iter().map(|key| ((*key).to_owned(), text(&all[key]))).collect()
+    }
+
+    /// This configuration with other settings. They may not fit together, see [`Config::check`].
+    ///
+    /// # Errors
+    /// Names an unknown key, or a value that can not be read.
+    pub fn with(&self, settings: &Settings) -> Result<Self, String> {
+        settings.iter().try_fold(self.clone(), |config, (key, text)| {
+            if !KEYS.contains(&key.as_str()) {
+                return Err(format!("no such setting, use one of {}: key={key:?}", KEYS.join(", ")));
+            }
+            let mut all = serde_json::to_value(config).map_err(|error| error.to_string())?;
+            all[key] = match all[key].is_number() {
+                true => text
+                    .parse::<u32>()
+                    .map_err(|_| format!("not a count, write a whole number: {key}={text:?}"))?
+                    .into(),
+                false => text.as_str().into(),
+            };
+            serde_json::from_value(all).map_err(|error| format!("{key}: {error}"))
+        })
+    }
+
+    /// Checks that a cluster with data can go from the settings `before` to these.
+    ///
+    /// # Errors
+    /// Why not, and the remedy.
+    pub fn may_follow(&self, before: &Self, state: &MetaState) -> Result<(), String> {
+        let zones: std::collections::BTreeSet<_> =
+            state.chunkservers().filter(|server| !server.gone).map(|server| &server.zone).collect();
+        let (replicas, zones) = (self.replicas, zones.len());
+        match state.copyset_count() > 0 && replicas > before.replicas && replicas as usize > zones {
+            true => Err(format!(
+                "each replica needs a zone of its own, first start chunkservers in more zones: replicas={replicas} zones={zones}"
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// The configuration that holds in a cluster with this state.
+    ///
+    /// # Errors
+    /// If a stored setting can not be read.
+    pub fn in_effect(&self, state: &MetaState) -> Result<Self, String> {
+        // A changed file must not add or remove replicas. A copyset whose members are being changed may have more than it should.
+        let replicas = state.copysets().map(|(_, copyset)| copyset.servers().len() as u32).min();
+        Self { replicas: replicas.unwrap_or(self.replicas), ..self.clone() }.with(state.settings())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn settings_go_from_one_server_to_another_and_wrong_ones_are_named() {
+        let first = Config { replicas: 5, lease: Duration::from_millis(2500), ..Config::default() };
+        let second = Config { data_dir: "/other".into(), ..Config::default() };
+        assert_eq!(second.with(&first.settings()), Ok(Config { data_dir: "/other".into(), ..first }));
+        for (key, value, told) in [
+            ("data_dir", "/", "no such setting"),
+            ("replicas", "-1", "replicas=\"-1\""),
+            ("lease", "soon", "soon"),
+        ] {
+            let why = second.with(&[(key.into(), value.into())].into()).expect_err("refused");
+            assert!(why.contains(told), "{why}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Opens the data directory: the tables, the identity and the log. An empty one founds a cluster, or joins one.
+//!
+//! Called by [`crate::Mds`] at its start. Must never know: the services.
+
+use crate::command::Command;
+use crate::config::Config;
+use crate::ledger::Ledger;
+use crate::machine::Machine;
+use crate::members::identity::{self, Identity, random_id};
+use crate::members::seats::node_of;
+use crate::metrics::Metrics;
+use crate::service::peers;
+use crate::state::members::MemberId;
+use crate::store::Store;
+use crate::{Retired, TABLES};
+use anyhow::{Context as _, bail, ensure};
+use prometheus_client::registry::Registry;
+use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
+use spline_rpc::leader::Failure;
+use spline_types::Level;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The only raft group of the metadata.
+const GROUP: GroupId = GroupId(1);
+/// How long a start waits until the only voter leads. It needs one election.
+const LEAD_LIMIT: Duration = Duration::from_secs(30);
+/// How often a start checks that.
+const LEAD_POLL: Duration = Duration::from_millis(5);
+/// Pause between two attempts to join.
+const JOIN_PAUSE: Duration = Duration::from_millis(500);
+/// Bytes of a log segment: commands are small and few.
+const LOG_SEGMENT_BYTES: u64 = 8 << 20;
+/// Bytes of log after which a checkpoint is recorded. Checkpoints are cheap here.
+const CHECKPOINT_LOG_BYTES: u64 = 4 << 20;
+/// Raft's heartbeat, and its shortest and longest election timeout. Lease reads rely on all servers having the same, so only a new level
+/// may change them.
+const TIMES: [Duration; 3] =
+    [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(500)];
+/// What helps if a part of the directory is missing.
+const REMEDY: &str =
+    "if other metadata servers run, empty data_dir and set join; otherwise run spline-mds restore";
+
+/// An open data directory.
+pub(crate) struct Directory {
+    pub(crate) host: RaftHost,
+    pub(crate) group: Group,
+    pub(crate) ledger: Ledger,
+    pub(crate) identity: Identity,
+}
+
+/// Opens the directory and starts its replica. A server that never had others leads when this returns. Others reach it at `address`.
+pub(crate) async fn open(
+    config: &Config,
+    address: SocketAddr,
+    metrics: &Metrics,
+    registry: &mut Registry,
+) -> anyhow::Result<Directory> {
+    let (dir, shown) = (&config.data_dir, config.data_dir.display());
+    std::fs::create_dir_all(dir.join("raft"))
+        .with_context(|| format!("can not create the data directory: data_dir={shown}"))?;
+    let known = Identity::load(dir)?;
+    if let Some(why) = known.as_ref().and_then(|identity| identity.retired.clone()) {
+        bail!(Retired(why));
+    }
+    ensure!(
+        known.is_none() || dir.join(TABLES).exists(),
+        "the tables are missing; {REMEDY}: data_dir={shown}"
+    );
+    let store = Arc::new(Store::open(&dir.join(TABLES))?);
+    let machine = Machine::load(Arc::clone(&store), metrics.apply.clone())?;
+    let (state, level, is_new) = (machine.state(), machine.level(), machine.applied().is_none());
+    let (cluster, has_others) = state.read(|state| (state.cluster().to_owned(), !state.members().is_empty()));
+    ensure!(known.is_some() || !has_others, "{} is missing; {REMEDY}: data_dir={shown}", identity::FILE);
+    ensure!(
+        !has_others || !address.ip().is_unspecified(),
+        "other metadata servers can not reach this one at its address, set advertise to one that they can: address={address}"
+    );
+    let identity = identify(config, address, known.unwrap_or_else(Identity::random), cluster).await?;
+    let node = node_of(identity.id.unwrap_or_default());
+
+    let mut raft = RaftConfig::new(dir.join("raft"), node.host());
+    [raft.heartbeat, raft.election_min, raft.election_max] = TIMES;
+    raft.identity = identity.on_the_wire();
+    raft.checkpoint_log_bytes = CHECKPOINT_LOG_BYTES;
+    raft.wal.segment_bytes = LOG_SEGMENT_BYTES;
+    raft.wal.spare_segments = 1;
+    raft.level = level.clone();
+    let host = RaftHost::open(raft, registry).await?;
+    if !is_new && !host.has_log(GROUP) {
+        host.shutdown().await;
+        bail!("the raft log is missing but the tables are not; {REMEDY}: data_dir={shown}");
+    }
+    let group = host.start_group(GROUP, node, machine).await?;
+    let founds = is_new && identity.id == Some(MemberId::FIRST);
+    if founds {
+        group.bootstrap(&[node]).await?;
+    }
+    let ledger = Ledger::new(group.clone(), state, level, store);
+    if identity.id == Some(MemberId::FIRST) && !has_others {
+        lead(&group).await?;
+        if ledger.peek(|state| state.cluster().is_empty()) {
+            ledger.propose(Command::FoundAt { level: Level::newest() }).await?;
+            ledger.propose(Command::Found { cluster: identity.cluster.clone() }).await?;
+        }
+    }
+    Ok(Directory { host, group, ledger, identity })
+}
+
+/// Completes the identity of a directory whose tables belong to `cluster`, which is empty for new ones.
+async fn identify(
+    config: &Config,
+    address: SocketAddr,
+    mut identity: Identity,
+    cluster: String,
+) -> anyhow::Result<Identity> {
+    if identity.id.is_some() {
+        ensure!(
+            cluster.is_empty() || cluster == identity.cluster,
+            "the tables belong to another cluster than {}; {REMEDY}: cluster={cluster} expected={}",
+            identity::FILE,
+            identity.cluster
+        );
+        return Ok(identity);
+    }
+    if cluster.is_empty() && !config.join.is_empty() {
+        let others: Vec<String> =
+            config.join.iter().filter(|other| **other != address.to_string()).cloned().collect();
+        ensure!(
+            !others.is_empty(),
+            "join names only this server; name another one, or remove join to found a cluster: join={address}"
+        );
+        // Saved first, so that a server that is killed now gets the same id again.
+        identity.save(&config.data_dir)?;
+        while let Err(failure) = peers::join(others.clone(), &mut identity, address).await {
+            ensure!(!matches!(failure, Failure::Refused { .. }), "can not join: {failure}");
+            tracing::warn!(%failure, "can not join yet; the first server of a new cluster must start without join");
+            tokio::time::sleep(JOIN_PAUSE).await;
+        }
+    } else {
+        identity.id = Some(MemberId::FIRST);
+        identity.cluster = if cluster.is_empty() { random_id() } else { cluster };
+    }
+    identity.save(&config.data_dir)?;
+    Ok(identity)
+}
+
+/// Waits until this node leads the group and has applied everything that was ever acknowledged.
+async fn lead(group: &Group) -> anyhow::Result<()> {
+    let start = Instant::now();
+    loop {
+        match group.read_lease().await {
+            Ok(_) => return Ok(()),
+            Err(ProposeError::Stopped) => bail!("the metadata group has stopped: {}", group.stopped().await),
+            Err(error) if start.elapsed() > LEAD_LIMIT => {
+                bail!("the metadata group has no leader: waited={LEAD_LIMIT:?} error={error}")
+            }
+            Err(_) => tokio::time::sleep(LEAD_POLL).await,
+        }
+    }
+}

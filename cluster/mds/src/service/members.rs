@@ -1,0 +1,95 @@
+//! The service `Members`: metadata servers join and greet each other; operators list and remove them, and change settings.
+
+use super::peers::{card_of, message_of};
+use super::{Service, millis};
+use crate::members::status::Server;
+use crate::refusal::Refusal;
+use crate::state::members::MemberId;
+use spline_rpc::mds as pb;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::members_server::Members for Service {
+    async fn join(&self, request: Request<pb::MemberCard>) -> Result<Response<pb::JoinReply>, Status> {
+        let term = self.term().await?;
+        self.serve("members.join", async {
+            let card = card_of(request.into_inner())?;
+            if card.store.is_empty() {
+                return Err(Refusal::invalid("store_uuid must not be empty"));
+            }
+            let MemberId(id) = self.members.join(&term.context, card).await?;
+            Ok(term.context.ledger.peek(|state| pb::JoinReply {
+                id,
+                cluster_id: state.cluster().to_owned(),
+                history: state.history(),
+            }))
+        })
+        .await
+    }
+
+    async fn greet(&self, request: Request<pb::MemberCard>) -> Result<Response<pb::MemberCard>, Status> {
+        Ok(Response::new(message_of(self.members.meet(card_of(request.into_inner())?))))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListMembersRequest>,
+    ) -> Result<Response<pb::ListMembersReply>, Status> {
+        let leads = match self.term().await {
+            Err(status) if request.get_ref().from_leader => return Err(status),
+            term => term.is_ok(),
+        };
+        let overview = self.members.overview(leads);
+        let members = overview.servers.into_iter().map(member).collect();
+        let reply = pb::ListMembersReply {
+            term: overview.term,
+            members,
+            warnings: overview.warning.into_iter().collect(),
+        };
+        self.serve("members.list", async { Ok(reply) }).await
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveMemberRequest>,
+    ) -> Result<Response<pb::RemoveMemberReply>, Status> {
+        let term = self.term().await?;
+        self.serve("members.remove", async {
+            self.members.remove(&term.context, MemberId(request.into_inner().id)).await?;
+            Ok(pb::RemoveMemberReply {})
+        })
+        .await
+    }
+
+    async fn set(
+        &self,
+        request: Request<pb::ClusterSettings>,
+    ) -> Result<Response<pb::ClusterSettings>, Status> {
+        let term = self.term().await?;
+        self.serve("members.set", async {
+            let all =
+                self.members.set(&term.context, request.into_inner().values.into_iter().collect()).await?;
+            Ok(pb::ClusterSettings { values: all.into_iter().collect() })
+        })
+        .await
+    }
+
+    async fn settings(
+        &self,
+        _: Request<pb::SettingsRequest>,
+    ) -> Result<Response<pb::ClusterSettings>, Status> {
+        let values = self.term().await?.context.config.settings().into_iter().collect();
+        self.serve("members.settings", async { Ok(pb::ClusterSettings { values }) }).await
+    }
+}
+
+fn member(server: Server) -> pb::MemberStatus {
+    pb::MemberStatus {
+        id: server.id.0,
+        role: server.role.to_owned(),
+        address: server.address.to_string(),
+        behind: server.behind,
+        heard_ms: server.heard.map(millis),
+        version: server.version,
+    }
+}

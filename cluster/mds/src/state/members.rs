@@ -1,0 +1,168 @@
+//! The metadata servers and their common settings: their rows, and the commands that change them. Raft keeps who votes.
+
+use super::MetaState;
+use super::rows::Key;
+use crate::command::{Answer, Outcome};
+use crate::config::Settings;
+use crate::refusal::Refusal;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// Most metadata servers: five that vote, and replacements for three of them.
+pub const MEMBERS_MAX: usize = 8;
+
+/// The id of a metadata server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MemberId(pub u32);
+
+impl MemberId {
+    /// The server that founded or restored the cluster.
+    pub const FIRST: Self = Self(1);
+}
+
+impl std::fmt::Display for MemberId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The metadata servers. Empty until a second one joins.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// The last assigned id. Ids are not reused.
+    pub last: MemberId,
+    /// The servers.
+    pub servers: BTreeMap<MemberId, Member>,
+}
+
+/// A metadata server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The uuid of its directory.
+    pub store: String,
+    /// Where others reach it.
+    pub address: SocketAddr,
+    /// An operator has removed it, and it may still have a vote.
+    pub leaving: bool,
+}
+
+impl Roster {
+    /// Whether there has been only one server so far.
+    pub fn is_empty(&self) -> bool {
+        self.servers.is_empty()
+    }
+
+    /// The server with this directory.
+    pub fn id_of(&self, store: &str) -> Option<MemberId> {
+        self.servers.iter().find(|(_, member)| member.store == store).map(|(id, _)| *id)
+    }
+
+    /// Whether a server was a member, and will never be one again.
+    pub fn has_removed(&self, id: MemberId) -> bool {
+        (MemberId::FIRST..=self.last).contains(&id) && !self.servers.contains_key(&id)
+    }
+}
+
+/// A change of the metadata servers. Not before version 5. Returns `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberCommand {
+    /// Gives the next id to the directory with this uuid, unless it has one.
+    Join(String, SocketAddr),
+    /// Changes the address of a server.
+    Move(MemberId, SocketAddr),
+    /// Begins to remove a server.
+    Leave(MemberId),
+    /// Forgets a server that has left the raft group.
+    Forget(MemberId),
+    /// Changes these settings.
+    Set(Settings),
+}
+
+impl MetaState {
+    /// The metadata servers.
+    pub fn members(&self) -> &Roster {
+        &self.counters.members
+    }
+
+    /// Settings that hold whatever a server's configuration says.
+    pub fn settings(&self) -> &Settings {
+        &self.counters.settings
+    }
+
+    /// Makes this the state of a single server, for a restore.
+    pub fn forget_members(&mut self) {
+        self.counters.members = Roster::default();
+        self.changed.insert(Key::Counters);
+    }
+
+    pub(super) fn change_members(&mut self, command: &MemberCommand) -> Outcome {
+        let roster = &mut self.counters.members;
+        match command {
+            MemberCommand::Join(store, _) if roster.id_of(store).is_some() => {}
+            MemberCommand::Join(..) if roster.servers.len() >= MEMBERS_MAX => {
+                return Err(Refusal::precondition(format!(
+                    "too many metadata servers, remove one with spline mds rm: limit={MEMBERS_MAX}"
+                )));
+            }
+            MemberCommand::Join(store, address) => {
+                roster.last.0 += 1;
+                roster
+                    .servers
+                    .insert(roster.last, Member { store: store.clone(), address: *address, leaving: false });
+            }
+            MemberCommand::Move(id, address) => {
+                roster.servers.entry(*id).and_modify(|member| member.address = *address);
+            }
+            MemberCommand::Leave(id) => {
+                roster.servers.entry(*id).and_modify(|member| member.leaving = true);
+            }
+            MemberCommand::Forget(id) => {
+                roster.servers.remove(id);
+            }
+            MemberCommand::Set(settings) => self.counters.settings.extend(settings.clone()),
+        }
+        self.changed.insert(Key::Counters);
+        Ok(Answer::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+    use spline_types::Level;
+
+    #[test]
+    fn golden_commands_give_the_golden_row_and_no_id_twice() {
+        let mut state = MetaState::default();
+        for golden in [
+            r#""join":["a","127.0.0.1:1"]"#,
+            r#""join":["b","127.0.0.1:2"]"#,
+            r#""join":["b","127.0.0.1:2"]"#,
+            r#""forget":2"#,
+            r#""join":["c","127.0.0.1:2"]"#,
+            r#""move":[3,"127.0.0.1:3"]"#,
+            r#""leave":1"#,
+            r#""set":{"lease":"5s"}"#,
+        ] {
+            let golden = format!(r#"{{"v":5,"command":{{"members":{{{golden}}}}}}}"#);
+            let command = Command::decode(golden.as_bytes()).expect("decodes");
+            assert_eq!(command.encode(Level::MANAGED), golden.as_bytes());
+            state.apply(&command).expect("applied");
+        }
+        let row = state.row(Key::Counters).expect("exists");
+        let golden = concat!(
+            r#""members":{"last":3,"servers":{"1":{"store":"a","address":"127.0.0.1:1","leaving":true},"#,
+            r#""3":{"store":"c","address":"127.0.0.1:3","leaving":false}}},"settings":{"lease":"5s"}"#
+        );
+        assert!(String::from_utf8_lossy(&row).contains(golden));
+        assert_eq!(MetaState::from_rows([(Key::Counters, row)]).expect("reads").members(), state.members());
+        assert_eq!(
+            [0, 1, 2, 3, 4].map(|id| state.members().has_removed(MemberId(id))),
+            [false, false, true, false, false]
+        );
+    }
+}

@@ -1,0 +1,265 @@
+//! Finds the metadata server that leads, for gateways, chunkservers and the command line.
+//!
+//! A call goes to the server that answered last, then to the others. Answers list all servers, so one configured address that answers is
+//! enough. While the servers elect a leader, the call is repeated. Must never know what a call means.
+
+mod book;
+
+use crate::cluster_id::{ClusterId, OtherCluster};
+use crate::fault::cause_of;
+use crate::mds::ListMembersRequest;
+use crate::mds::members_client::MembersClient;
+use book::Book;
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Response, Status};
+
+/// Key of the gRPC metadata that lists the servers.
+const SERVERS: &str = "spline-mds";
+/// Key of the gRPC metadata that marks the answer of a server that does not lead.
+const NOT_LEADER: &str = "spline-not-leader";
+/// Longest wait for a connection to the only server. A running one answers sooner.
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+/// A server that is silent for so long counts as dead, if there are others. They replace a silent leader after the same time.
+const SILENCE: Duration = Duration::from_millis(500);
+/// Pause between two rounds of all servers during an election, which takes ten times as long.
+const PAUSE: Duration = Duration::from_millis(25);
+
+/// Lists the addresses of all servers in an answer.
+pub fn name_servers(metadata: &mut MetadataMap, addresses: &[String]) {
+    if !addresses.is_empty()
+        && let Ok(value) = addresses.join(",").parse()
+    {
+        metadata.insert(SERVERS, value);
+    }
+}
+
+/// The answer of a server that does not lead, and has done nothing.
+pub fn not_leader(why: &str, addresses: &[String]) -> Status {
+    let mut status = Status::unavailable(why);
+    status.metadata_mut().insert(NOT_LEADER, MetadataValue::from_static("1"));
+    name_servers(status.metadata_mut(), addresses);
+    status
+}
+
+/// Whether a call may be sent again although it may have been carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Repeat {
+    /// It may.
+    Harmless,
+    /// It may not: its second answer would mislead, such as "a volume of this name exists".
+    Never,
+}
+
+/// How to make a call.
+#[derive(Clone, Copy, Debug)]
+pub struct Call<'a> {
+    /// The cluster that is meant. Answers of others are ignored.
+    pub cluster: Option<&'a ClusterId>,
+    /// Whether it may be sent again.
+    pub repeat: Repeat,
+}
+
+/// An answer, and its origin.
+#[derive(Debug)]
+pub struct Answered<T> {
+    /// The answer.
+    pub message: T,
+    /// The server that gave it.
+    pub address: String,
+    /// The cluster that the server names; `None` for builds that name none.
+    pub cluster: Option<ClusterId>,
+}
+
+/// Why a call has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// The leader has refused it. With [`Repeat::Never`] also: its outcome is unknown.
+    #[error("{} mds={address}", cause_of(status))]
+    Refused {
+        /// The server.
+        address: String,
+        /// Its answer.
+        status: Status,
+    },
+    /// Only a server of another cluster has answered.
+    #[error("{other} mds={address}")]
+    OtherCluster {
+        /// The server.
+        address: String,
+        /// Both clusters.
+        other: OtherCluster,
+    },
+    /// No server can answer now.
+    #[error("{tried}")]
+    Unreachable {
+        /// Each address, and what happened there.
+        tried: String,
+    },
+}
+
+/// The metadata servers of a cluster. Connects when it is used.
+#[derive(Debug)]
+pub struct Leader {
+    limit: Duration,
+    silence: Duration,
+    book: Mutex<Book>,
+    /// Connections by address, and by whether pings watch them.
+    channels: Mutex<HashMap<(String, bool), Channel>>,
+}
+
+impl Leader {
+    /// `addresses` are `host:port`, or paths of sockets. `limit` is the longest wait for one server's answer, and for an election.
+    pub fn new(addresses: Vec<String>, limit: Duration) -> Self {
+        Self { limit, silence: SILENCE, book: Mutex::new(Book::new(addresses)), channels: Mutex::default() }
+    }
+
+    /// Keeps the addresses that answers list in a file, for a start while no configured server runs.
+    #[must_use]
+    pub fn remembering(self, file: PathBuf) -> Self {
+        lock(&self.book).remember_in(file);
+        self
+    }
+
+    /// Gives a server up only after this much silence, for callers that may be far away.
+    #[must_use]
+    pub fn with_silence(self, silence: Duration) -> Self {
+        Self { silence, ..self }
+    }
+
+    /// Makes a call of the leader. `send` makes it on one connection.
+    ///
+    /// # Errors
+    /// See [`Failure`].
+    pub async fn ask<M: Clone, T, F>(
+        &self,
+        call: Call<'_>,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<Answered<T>, Failure>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let begun = Instant::now();
+        loop {
+            let (mut tried, mut stranger, mut has_followers) = (BTreeMap::new(), None, false);
+            while let Some(address) = self.next(&tried) {
+                let channel = match self.reach(&address, call.repeat).await {
+                    Ok(channel) => channel,
+                    Err(why) => {
+                        self.missed(&address);
+                        tried.insert(address, why);
+                        continue;
+                    }
+                };
+                let mut request = Request::new(message.clone());
+                request.set_timeout(self.limit);
+                if let Some(cluster) = call.cluster {
+                    cluster.attach(request.metadata_mut());
+                }
+                // The deadline in the request has no effect on a server that does not respond at all.
+                let sent = tokio::time::timeout(self.limit, send(channel, request));
+                let answer =
+                    sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+                let metadata = answer.as_ref().map_or_else(Status::metadata, Response::metadata);
+                let cluster = ClusterId::named_in(metadata);
+                if let Some(Err(other)) = call.cluster.map(|own| own.check(cluster.as_ref())) {
+                    tried.insert(address.clone(), other.to_string());
+                    stranger = Some(Failure::OtherCluster { address, other });
+                    continue;
+                }
+                let is_follower = metadata.contains_key(NOT_LEADER);
+                if let Some(listed) = metadata.get(SERVERS).and_then(|value| value.to_str().ok()) {
+                    lock(&self.book).learn(listed, answer.is_ok());
+                }
+                let status = match answer {
+                    Ok(response) => {
+                        lock(&self.book).prefer(&address);
+                        return Ok(Answered { message: response.into_inner(), address, cluster });
+                    }
+                    Err(status) => status,
+                };
+                if !is_follower && (call.repeat == Repeat::Never || !is_passing(&status)) {
+                    return Err(Failure::Refused { address, status });
+                }
+                has_followers |= is_follower;
+                if cluster.is_none() {
+                    self.missed(&address);
+                }
+                tried.insert(address, cause_of(&status));
+            }
+            if !has_followers || begun.elapsed() >= self.limit {
+                return Err(stranger.filter(|_| !has_followers).unwrap_or_else(|| unreachable(&tried)));
+            }
+            // Without a majority there is no leader for long, so the pauses grow.
+            tokio::time::sleep(PAUSE.max(begun.elapsed() / 10)).await;
+        }
+    }
+
+    fn next(&self, tried: &BTreeMap<String, String>) -> Option<String> {
+        lock(&self.book).in_order().iter().find(|address| !tried.contains_key(*address)).cloned()
+    }
+
+    fn missed(&self, address: &str) {
+        lock(&self.book).postpone(address);
+        lock(&self.channels).retain(|(other, _), _| other != address);
+    }
+
+    /// A connection. If this fails, the call was certainly not sent.
+    async fn reach(&self, address: &str, repeat: Repeat) -> Result<Channel, String> {
+        // Giving up the only server would not help.
+        let has_others = lock(&self.book).has_several();
+        let key = (address.to_owned(), has_others);
+        let known = lock(&self.channels).get(&key).cloned();
+        let channel = match known {
+            Some(channel) => channel,
+            None => connect(address, has_others.then_some(self.silence)).await?,
+        };
+        lock(&self.channels).insert(key, channel.clone());
+        if repeat == Repeat::Never && has_others {
+            // The kernel also accepts connections for a process that hangs. Any answer shows that this one runs.
+            let mut client = MembersClient::new(channel.clone());
+            let asked = tokio::time::timeout(self.limit, client.list(ListMembersRequest::default())).await;
+            if let Err(status) = asked.map_err(|_| "no answer in time")?
+                && is_passing(&status)
+            {
+                return Err(cause_of(&status));
+            }
+        }
+        Ok(channel)
+    }
+}
+
+/// With `silence`, HTTP/2 pings end calls to a host that is silent for so long.
+async fn connect(address: &str, silence: Option<Duration>) -> Result<Channel, String> {
+    let scheme = if address.starts_with('/') { "unix:" } else { "http://" };
+    let endpoint = Endpoint::from_shared(format!("{scheme}{address}"));
+    let mut endpoint = endpoint.map_err(|error| format!("not an address, write host:port: {error}"))?;
+    if let Some(silence) = silence {
+        endpoint = endpoint.http2_keep_alive_interval(silence / 5).keep_alive_timeout(silence * 4 / 5);
+    }
+    let made = tokio::time::timeout(silence.unwrap_or(CONNECT_LIMIT), endpoint.connect()).await;
+    made.map_err(|_| "no connection in time")?.map_err(|error| cause_of(&Status::from_error(error.into())))
+}
+
+/// Whether the server is gone, slow, or can not serve now. A status with a source comes from a broken connection on this side, and may have
+/// any code.
+pub fn is_passing(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted)
+        || std::error::Error::source(status).is_some()
+}
+
+fn unreachable(tried: &BTreeMap<String, String>) -> Failure {
+    let each: Vec<String> = tried.iter().map(|(address, why)| format!("{address}: {why}")).collect();
+    Failure::Unreachable {
+        tried: if each.is_empty() { "no address is configured, set mds".into() } else { each.join("; ") },
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

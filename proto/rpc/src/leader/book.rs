@@ -1,0 +1,116 @@
+//! The addresses of the metadata servers, in the order in which they are asked: configured ones, and those that answers have listed.
+//!
+//! The file has two lines: the configured addresses, and the listed ones. It is only a hint. It is ignored after a change of the
+//! configuration, which may then mean another cluster.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// Most listed addresses: twice as many as a group may have.
+const LISTED_MAX: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct Book {
+    configured: Vec<String>,
+    listed: BTreeSet<String>,
+    order: Vec<String>,
+    file: Option<PathBuf>,
+}
+
+impl Book {
+    pub(super) fn new(configured: Vec<String>) -> Self {
+        Self { order: configured.clone(), configured, listed: BTreeSet::new(), file: None }
+    }
+
+    pub(super) fn remember_in(&mut self, file: PathBuf) {
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        if let Some((configured, listed)) = text.split_once('\n')
+            && configured == self.configured.join(",")
+        {
+            self.learn(listed.trim(), true);
+        }
+        self.file = Some(file);
+    }
+
+    pub(super) fn in_order(&self) -> &[String] {
+        &self.order
+    }
+
+    /// Whether there may be several servers. A socket is only another way to one of them.
+    pub(super) fn has_several(&self) -> bool {
+        self.order.iter().filter(|address| !address.starts_with('/')).count() > 1
+    }
+
+    /// Takes the list of an answer. Only the leader's is complete, because a follower may lag.
+    pub(super) fn learn(&mut self, list: &str, is_complete: bool) {
+        let told: Vec<String> =
+            list.split(',').filter(|text| text.parse::<SocketAddr>().is_ok()).map(str::to_owned).collect();
+        let kept = self.listed.iter().filter(|_| !is_complete);
+        let listed: BTreeSet<String> = told.iter().chain(kept).take(LISTED_MAX).cloned().collect();
+        if listed == self.listed {
+            return;
+        }
+        self.order.retain(|address| self.configured.contains(address) || listed.contains(address));
+        for address in told {
+            if listed.contains(&address) && !self.order.contains(&address) {
+                self.order.push(address);
+            }
+        }
+        self.listed = listed;
+        if let Err(error) = self.save() {
+            tracing::warn!(%error, path = ?self.file, "can not keep the addresses of the metadata servers, list all of them in mds");
+        }
+    }
+
+    fn save(&self) -> std::io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let listed: Vec<&str> = self.listed.iter().map(String::as_str).collect();
+        let partial = file.with_extension("partial");
+        std::fs::write(&partial, format!("{}\n{}\n", self.configured.join(","), listed.join(",")))?;
+        std::fs::rename(partial, file)
+    }
+
+    /// Asks this server first from now on.
+    pub(super) fn prefer(&mut self, address: &str) {
+        self.order.sort_by_key(|other| other != address);
+    }
+
+    /// Asks this server last from now on.
+    pub(super) fn postpone(&mut self, address: &str) {
+        self.order.sort_by_key(|other| other == address);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn followers_add_addresses_and_only_the_leader_takes_them_away() {
+        let mut book = Book::new(vec!["mds:1".into()]);
+        book.learn("127.0.0.3:1,/etc/passwd", false);
+        book.learn("127.0.0.2:1", false);
+        assert_eq!(book.in_order(), ["mds:1", "127.0.0.3:1", "127.0.0.2:1"]);
+        book.prefer("127.0.0.2:1");
+        book.postpone("mds:1");
+        assert_eq!(book.in_order(), ["127.0.0.2:1", "127.0.0.3:1", "mds:1"]);
+        book.learn("127.0.0.2:1", true);
+        assert_eq!(book.in_order(), ["127.0.0.2:1", "mds:1"]);
+    }
+
+    #[test]
+    fn addresses_outlast_the_process_but_not_its_configuration() {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = dir.path().join("servers");
+        let start = |configured: &str| {
+            let mut book = Book::new(vec![configured.into()]);
+            book.remember_in(file.clone());
+            book
+        };
+        start("mds:1").learn("127.0.0.3:1,127.0.0.2:1", true);
+        assert_eq!(std::fs::read_to_string(&file).expect("written"), "mds:1\n127.0.0.2:1,127.0.0.3:1\n");
+        assert_eq!(start("mds:1").in_order(), ["mds:1", "127.0.0.2:1", "127.0.0.3:1"]);
+        assert_eq!(start("other:1").in_order(), ["other:1"]);
+    }
+}
