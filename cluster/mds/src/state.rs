@@ -36,6 +36,8 @@ pub struct MetaState {
     names: BTreeMap<VolumeName, VolumeId>,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
+    /// The deletions by copyset.
+    unreclaimed: BTreeSet<(CopysetId, VolumeId)>,
     chunkservers: BTreeMap<ChunkserverId, Chunkserver>,
     copysets: BTreeMap<CopysetId, Copyset>,
     places: placing::Places,

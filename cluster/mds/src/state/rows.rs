@@ -101,7 +101,7 @@ impl MetaState {
                 self.segments.entry(id).or_default().insert(index, segment);
             }
             Key::Deletion(id) => {
-                self.deletions.insert(id, read::<Deletion>(key, row)?);
+                self.put_deletion(id, read::<Deletion>(key, row)?);
             }
             Key::Chunkserver(id) => {
                 self.chunkservers.insert(id, read::<Chunkserver>(key, row)?);

@@ -93,7 +93,7 @@ impl MetaState {
             }
         }
         if !deletion.remaining.is_empty() {
-            self.deletions.insert(id, deletion);
+            self.put_deletion(id, deletion);
             self.changed.insert(Key::Deletion(id));
         }
         self.names.remove(&name);
@@ -102,11 +102,23 @@ impl MetaState {
         Ok(Answer::Done)
     }
 
+    pub(super) fn put_deletion(&mut self, id: VolumeId, deletion: Deletion) {
+        self.unreclaimed.extend(deletion.remaining.keys().map(|copyset| (CopysetId::new(*copyset), id)));
+        self.deletions.insert(id, deletion);
+    }
+
+    /// The deleted volumes whose chunks a copyset has not removed yet.
+    pub fn deletions_in(&self, copyset: CopysetId) -> impl Iterator<Item = VolumeId> {
+        let all = (copyset, VolumeId::new(0))..=(copyset, VolumeId::new(u64::MAX));
+        self.unreclaimed.range(all).map(|(_, volume)| *volume)
+    }
+
     pub(super) fn reclaimed(&mut self, id: VolumeId, copysets: &[CopysetId]) -> Outcome {
         let Some(deletion) = self.deletions.get_mut(&id) else {
             return Ok(Answer::Done);
         };
         for copyset in copysets {
+            self.unreclaimed.remove(&(*copyset, id));
             let chunks = deletion.remaining.remove(&copyset.get()).unwrap_or(0);
             if let Some(copyset) = self.copysets.get_mut(copyset) {
                 copyset.chunks = copyset.chunks.saturating_sub(u64::from(chunks));
