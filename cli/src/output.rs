@@ -47,11 +47,19 @@ impl Output {
 /// # Errors
 /// Those of the file or the terminal.
 pub fn write(text: &[u8]) -> anyhow::Result<()> {
+    write_part(text).map(drop)
+}
+
+/// Like [`write`]. Returns whether anybody still reads.
+///
+/// # Errors
+/// As [`write`].
+pub fn write_part(text: &[u8]) -> anyhow::Result<bool> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text).and_then(|()| out.flush()) {
         // The reader of a pipe, such as head or less, has closed it.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        result => result.context("can not write to standard output"),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        result => result.map(|()| true).context("can not write to standard output"),
     }
 }
 

@@ -2,10 +2,12 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
+mod list;
+
 use crate::args;
 use crate::confirm;
 use crate::mds::{self as metadata, MdsClient, Volume};
-use crate::output::{Output, WrongUsage, ago, pairs, table, unix_ms};
+use crate::output::{Output, WrongUsage, ago, pairs, unix_ms};
 use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};
 
 /// Carries out one command on volumes.
@@ -33,7 +35,7 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
             output.print(&client.create(&name, size, block_size, on_unavailable, limits).await?, changed)
         }
-        args::Volume::Ls => output.print(&client.list().await?, |volumes| list(volumes)),
+        args::Volume::Ls => list::run(&client, output).await,
         args::Volume::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))
         }
@@ -78,26 +80,6 @@ async fn remove(
     }
     client.delete(name, force).await?;
     output.print(&serde_json::json!({ "deleted": name.as_str() }), |_| format!("deleted {name}\n"))
-}
-
-fn list(volumes: &[Volume]) -> String {
-    if volumes.is_empty() {
-        return "no volumes; create one with: spline volume create NAME SIZE\n".into();
-    }
-    table(
-        &["name", "size", "stored", "block", "on-unavailable", "open by"],
-        &[1, 2, 3],
-        volumes.iter().map(|volume| {
-            vec![
-                volume.name.clone(),
-                ByteSize(volume.size_bytes).to_string(),
-                ByteSize(volume.bytes_stored).to_string(),
-                volume.block_size.to_string(),
-                volume.on_unavailable.clone(),
-                volume.session.as_ref().map_or_else(|| "-".into(), |session| session.gateway.clone()),
-            ]
-        }),
-    )
 }
 
 fn info(volume: &Volume, now_ms: u64) -> String {
@@ -145,6 +127,17 @@ mod tests {
     }
 
     #[test]
+    fn pages_make_one_table() {
+        let volumes = [Volume { name: "a-longer-name".into(), ..example() }, example()];
+        let mut pages = list::Pages::default();
+        let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
+        let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY\n\
+                        a-longer-name  10 GiB  1.5 MiB   4096  wait            -\n\
+                        disk0          10 GiB  1.5 MiB   4096  wait            -\n";
+        assert_eq!(text, expected);
+    }
+
+    #[test]
     fn people_see_who_has_a_volume_open() {
         let session =
             Session { epoch: 4, gateway: "host:/g.sock".into(), since_unix_ms: 2000, lease_left_ms: 900 };
@@ -154,7 +147,7 @@ mod tests {
         assert!(text.contains("epoch           4\n") && text.contains("60 s ago"), "{text}");
         let text = info(&example(), 62_000);
         assert!(text.contains("nobody") && text.contains("limits          500 iops\n"), "{text}");
-        let text = list(&[example(), volume]);
+        let text = list::Pages::default().text(&[example(), volume]);
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.contains("1.5 MiB"), "{text}");
     }

@@ -13,7 +13,7 @@ use spline_types::{BlockSize, Level, LimitChanges, OnUnavailable, VolumeLimits, 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most volumes of a cluster. Their state, and the answer that lists them, are kept in memory.
+/// Most volumes of a cluster. Their state is kept in memory.
 pub const VOLUMES_MAX: usize = 100_000;
 
 /// Gateways take a volume name with this prefix for the path of a local file.
@@ -76,15 +76,22 @@ impl Volumes {
         self.get(&name).await
     }
 
-    /// All volumes, by name.
+    /// At most `limit` volumes whose names follow `after`, in order, and whether there are more.
     ///
     /// # Errors
     /// `Unavailable`.
-    pub async fn list(&self) -> Result<Vec<VolumeInfo>, Refusal> {
-        let rows = self.context.ledger.read(|state| {
-            state.volumes().map(|volume| (volume.clone(), state.segment_count(volume.id))).collect::<Vec<_>>()
+    pub async fn list(
+        &self,
+        after: Option<&VolumeName>,
+        limit: usize,
+    ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
+        let page = self.context.ledger.read(|state| {
+            let mut rows =
+                state.volumes_after(after).map(|volume| (volume.clone(), state.segment_count(volume.id)));
+            (rows.by_ref().take(limit).collect(), rows.next().is_some())
         });
-        Ok(self.complete(rows.await?))
+        let (rows, has_more) = page.await?;
+        Ok((self.complete(rows), has_more))
     }
 
     /// One volume.

@@ -35,11 +35,16 @@ impl pb::volumes_server::Volumes for Service {
 
     async fn list(
         &self,
-        _: Request<pb::ListVolumesRequest>,
+        request: Request<pb::ListVolumesRequest>,
     ) -> Result<Response<pb::ListVolumesReply>, Status> {
+        let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("volumes.list", async {
-            Ok(pb::ListVolumesReply { volumes: term.volumes.list().await?.iter().map(volume).collect() })
+            let after = (!asked.after.is_empty()).then(|| name(&asked.after)).transpose()?;
+            let limit = if asked.limit == 0 { usize::MAX } else { asked.limit as usize };
+            let (page, has_more) = term.volumes.list(after.as_ref(), limit).await?;
+            let next = page.last().filter(|_| has_more).map(|last| last.volume.name.to_string());
+            Ok(pb::ListVolumesReply { volumes: page.iter().map(volume).collect(), next })
         })
         .await
     }

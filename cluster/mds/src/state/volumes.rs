@@ -10,8 +10,16 @@ use spline_types::{
     BlockSize, CopysetId, Epoch, Geometry, LimitChanges, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,
     VolumeName,
 };
+use std::ops::Bound::{Excluded, Unbounded};
 
 impl MetaState {
+    /// The volumes whose names follow `after`, by name.
+    pub fn volumes_after(&self, after: Option<&VolumeName>) -> impl Iterator<Item = &Volume> {
+        self.names
+            .range((after.map_or(Unbounded, Excluded), Unbounded))
+            .filter_map(|(_, id)| self.volumes.get(id))
+    }
+
     pub(super) fn create_volume(
         &mut self,
         name: &VolumeName,

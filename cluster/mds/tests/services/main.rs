@@ -221,10 +221,19 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     lab.volumes.rename(rename("c")).await.expect("renamed");
     assert_eq!(lab.get("a").await, Err(Code::NotFound));
     lab.volumes.delete(pb::DeleteVolumeRequest { name: "b".into(), force: false }).await.expect("deleted");
-    let listed = lab.volumes.list(pb::ListVolumesRequest {}).await.expect("lists").into_inner().volumes;
+    let listed =
+        lab.volumes.list(pb::ListVolumesRequest::default()).await.expect("lists").into_inner().volumes;
     assert_eq!(listed.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["c"]);
     let again = lab.create("b", 1 << 20).await.expect("created");
     assert_eq!(again.id, 3, "ids are not reused");
+    for (after, limit, names, next) in
+        [("", 0, "bc", None), ("", 1, "b", Some("b")), ("b", 1, "c", None), ("a", 9, "bc", None)]
+    {
+        let request = pb::ListVolumesRequest { after: after.into(), limit };
+        let page = lab.volumes.list(request).await.expect("lists").into_inner();
+        let listed: String = page.volumes.into_iter().map(|volume| volume.name).collect();
+        assert_eq!((listed.as_str(), page.next.as_deref()), (names, next));
+    }
     let mut text = String::new();
     encode(&mut text, &lab.registry).expect("encodes");
     assert!(text.contains(r#"spline_mds_requests_total{method="volumes.create",code="ok"} 3"#), "{text}");
