@@ -36,6 +36,8 @@ const FOLLOWED_LOOK: Duration = Duration::from_millis(100);
 /// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but short enough that a hanging gateway does
 /// not block commands.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
+const PAGE_VOLUMES: u32 = 1000;
 /// Environment variable with the gateway's address, the same as for `spline gateway`.
 const ADMIN_VARIABLE: &str = "SPLINE_GATEWAY_ADMIN";
 /// Its value if no gateway should be asked.
@@ -273,12 +275,23 @@ impl MdsClient {
 
     /// All volumes.
     pub async fn list(&self) -> anyhow::Result<Vec<Volume>> {
+        let (mut all, mut next) = (Vec::new(), Some(String::new()));
+        while let Some(after) = next {
+            let (volumes, more) = self.page(after).await?;
+            all.extend(volumes);
+            next = more;
+        }
+        Ok(all)
+    }
+
+    /// Some volumes whose names follow `after`, and `after` for the next page if there is one.
+    pub async fn page(&self, after: String) -> anyhow::Result<(Vec<Volume>, Option<String>)> {
         let reply = self
-            .look(pb::ListVolumesRequest {}, |to, request| async {
+            .look(pb::ListVolumesRequest { after, limit: PAGE_VOLUMES }, |to, request| async {
                 VolumesClient::new(to).list(request).await
             })
             .await?;
-        Ok(reply.volumes.into_iter().map(volume).collect())
+        Ok((reply.volumes.into_iter().map(volume).collect(), reply.next))
     }
 
     /// One volume.

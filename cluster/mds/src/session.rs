@@ -4,16 +4,13 @@
 //! at the same time get different epochs. The lease only decides which gateway may try. Renewals are not logged. Must never know: generated
 //! types.
 
+use crate::allocation::Allocator;
 use crate::command::{Answer, Command};
 use crate::context::{Context, unix_ms};
-use crate::placement::{Slot, place_chunks};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::state::MetaState;
-use crate::state::record::{Copyset, Gateway, Volume};
-use crate::topology::Topology;
+use crate::state::record::{Gateway, Volume};
 use crate::volume::no_such_volume;
-use spline_types::limits::SEGMENT_CHUNKS;
-use spline_types::{ChunkserverId, CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
+use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,6 +25,7 @@ pub const PLACE_BYTES_MAX: usize = 64;
 #[derive(Clone)]
 pub struct Sessions {
     context: Arc<Context>,
+    allocator: Arc<Allocator>,
 }
 
 /// An opened session.
@@ -59,7 +57,7 @@ pub enum Renewed {
 impl Sessions {
     /// Uses the shared context.
     pub fn new(context: Arc<Context>) -> Self {
-        Self { context }
+        Self { context, allocator: Arc::default() }
     }
 
     /// Opens a session with the next epoch and a full lease. With `resumes`, the caller may send the unanswered requests of that session
@@ -207,16 +205,13 @@ impl Sessions {
     ) -> Result<Vec<CopysetId>, Refusal> {
         self.context.may_decide().await?;
         let now = Instant::now();
-        let seen = self.context.ledger.read(|state| {
-            let allocated = state.segment(id, index).is_some();
-            (allocated, if allocated { Vec::new() } else { slots(state, &self.context.topology(), now) })
+        let needed = self.context.config.chunkservers_needed();
+        let placed = self.context.ledger.read(|state| match state.segment(id, index) {
+            // Log the command even if the segment is allocated, because `apply` checks the epoch.
+            Some(_) => Ok(Vec::new()),
+            None => self.allocator.place(state, &self.context.topology(), needed, now),
         });
-        let (allocated, slots) = seen.await?;
-        // Log the command even if the segment is allocated, because `apply` checks the epoch.
-        let copysets = match allocated {
-            true => Vec::new(),
-            false => self.place(&slots).await?,
-        };
+        let copysets = placed.await??;
         match self
             .context
             .ledger
@@ -225,21 +220,6 @@ impl Sessions {
         {
             Answer::Segment(copysets) => Ok(copysets),
             answer => Err(unexpected(&answer)),
-        }
-    }
-
-    async fn place(&self, slots: &[Slot]) -> Result<Vec<CopysetId>, Refusal> {
-        if let Some(copysets) = place_chunks(slots, SEGMENT_CHUNKS as usize, &mut rand::rng()) {
-            return Ok(copysets);
-        }
-        match self.context.ledger.read(MetaState::copyset_count).await? {
-            0 => Err(Refusal::unavailable(format!(
-                "the cluster has no copysets yet, start chunkservers in distinct zones: needed={}",
-                self.context.config.chunkservers_needed()
-            ))),
-            count => Err(Refusal::no_space(format!(
-                "every copyset has a full member, add space: copysets={count}"
-            ))),
         }
     }
 }
@@ -297,29 +277,6 @@ fn follows(volume: &Volume, newest: Option<Epoch>) -> Result<(), Refusal> {
         ))),
         _ => Ok(()),
     }
-}
-
-/// The copysets that may get new chunks, because none of their members is full. Prefers those with a known leader.
-fn slots(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Slot> {
-    let members: Vec<(CopysetId, &Copyset, Vec<ChunkserverId>)> =
-        state.copysets().map(|(id, copyset)| (id, copyset, copyset.servers())).collect();
-    let shares = crate::placement::count_replicas(members.iter().map(|(_, _, members)| members.as_slice()));
-    let share = |member: &ChunkserverId| {
-        let held = shares.get(member).copied().unwrap_or(1).max(1) as u64;
-        (topology.capacity(*member) / held).max(1)
-    };
-    let usable = members.iter().filter(|(_, _, members)| !members.iter().any(|id| topology.is_full(*id)));
-    let mut slots: Vec<Slot> = usable
-        .map(|(id, copyset, members)| {
-            let weight = members.iter().map(share).min().unwrap_or(1);
-            let leader = topology.leader(*id, now).map(|leader| leader.chunkserver);
-            Slot { copyset: *id, leader, weight, chunks: copyset.chunks }
-        })
-        .collect();
-    if slots.iter().any(|slot| slot.leader.is_some()) {
-        slots.retain(|slot| slot.leader.is_some());
-    }
-    slots
 }
 
 fn unexpected(answer: &Answer) -> Refusal {

@@ -2,24 +2,30 @@
 //! driver of a guest.
 //!
 //! Knows: fio, /proc, the command lines of the other servers, medians and ratios. Must never know: how a server works inside.
-//! Only [`large_disk`] knows the files of a chunkserver, to give it more data than could be written.
+//! Only [`large_disk`] knows the files of a chunkserver, to give it more data than could be written, and only [`large_cluster`] the
+//! tables of a metadata server.
 //!
 //! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server, [`idle`] many idle guests. [`upgrade`]
 //! measures how long guests wait when the gateway is replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
 //! cluster with it; [`written`] counts what reaches the disk. [`exports`] starts many exports, [`peers`] the other
 //! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
+//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk.
 
 pub mod asking;
 pub mod ceph;
 pub mod cpu;
+pub mod drain;
 pub mod exports;
 pub mod failover;
 pub mod fio;
 pub mod floor;
 pub mod guest;
 pub mod idle;
+pub mod large_cluster;
 pub mod large_disk;
 pub mod load;
+pub mod metadata;
+mod opener;
 pub mod peers;
 pub mod replicated;
 pub mod report;

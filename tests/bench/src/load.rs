@@ -25,11 +25,26 @@ pub fn run(
     span_bytes: u64,
     seconds: u32,
 ) -> anyhow::Result<Figures> {
+    run_while(socket, export, workload, span_bytes, |ran| ran < Duration::from_secs(seconds.into()))
+}
+
+/// Like [`run`], for as long as `goes_on` says, which gets the time so far.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_while(
+    socket: &Path,
+    export: &str,
+    workload: &Workload,
+    span_bytes: u64,
+    goes_on: impl Fn(Duration) -> bool,
+) -> anyhow::Result<Figures> {
     let connection = Connection::open(socket, export, HANDSHAKE)?;
     let blocks = span_bytes.min(connection.size()) / u64::from(workload.block_bytes);
     ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={}", workload.block_bytes);
     let (sender, receiver) = connection.split()?;
-    let mut random = StdRng::seed_from_u64(0x5eed);
+    // A reader must not follow a writer beside it from block to block.
+    let mut random = StdRng::seed_from_u64(0x5eed + u64::from(workload.rw.contains("read")));
     let mut data = vec![0; workload.block_bytes as usize];
     random.fill(&mut data[..]);
     let load = Load {
@@ -44,7 +59,7 @@ pub fn run(
         sent: 0,
         begun: vec![Instant::now(); workload.depth as usize],
     };
-    load.run(Duration::from_secs(u64::from(seconds)))
+    load.run(goes_on)
 }
 
 struct Load {
@@ -62,7 +77,7 @@ struct Load {
 }
 
 impl Load {
-    fn run(mut self, length: Duration) -> anyhow::Result<Figures> {
+    fn run(mut self, goes_on: impl Fn(Duration) -> bool) -> anyhow::Result<Figures> {
         let mut latencies = Vec::new();
         let started = Instant::now();
         for slot in 0..self.begun.len() {
@@ -73,7 +88,7 @@ impl Load {
             let slot = self.receive()?;
             let now = Instant::now();
             latencies.push((now - self.begun[slot]).as_secs_f64() * 1e6);
-            if now - started < length {
+            if goes_on(now - started) {
                 self.send(slot)?;
             } else {
                 in_flight -= 1;

@@ -6,12 +6,16 @@ use spline_bench::fio::{self, Figures, WORKLOADS, Workload};
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
-use spline_bench::{ceph, cpu, failover, floor, guest, idle, large_disk, load, replicated, upgrade};
+use spline_bench::{
+    ceph, cpu, drain, failover, floor, guest, idle, large_cluster, large_disk, load, metadata, replicated,
+    upgrade,
+};
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
 use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon, VhostExport};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
 #[derive(Parser, Debug)]
@@ -28,7 +32,8 @@ struct Args {
     span: u64,
     /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph (images of Ceph RBD), replicated (our
     /// cluster beside Ceph), failover (pauses when a leader is killed),
-    /// upgrade (pauses of guests when the gateway is replaced), idle or large-disk (a chunkserver with 1 TiB)
+    /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
+    /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes) or drain
     #[arg(long)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
@@ -43,6 +48,12 @@ struct Args {
     /// Number of exports in the measurement of idle guests
     #[arg(long, default_value_t = 200)]
     exports: usize,
+    /// Number of killed leaders of the metadata
+    #[arg(long, default_value_t = 50)]
+    kills: u32,
+    /// Number of simulated chunkservers of the large cluster. Each brings 100 copysets and 1000 volumes
+    #[arg(long, default_value_t = 100)]
+    chunkservers: u32,
     /// File for the tables, which are also printed
     #[arg(long, default_value = "docs/performance.md")]
     out: PathBuf,
@@ -153,6 +164,19 @@ fn main() -> anyhow::Result<()> {
     }
     if wanted("large-disk") {
         text += &large_disk::table(args.rounds)?;
+    }
+    let watched = Duration::from_secs(args.seconds.into());
+    if wanted("mds-failover") {
+        text += &metadata::failover(args.kills)?;
+    }
+    if wanted("idle-cluster") {
+        text += &metadata::idle(watched * args.rounds)?;
+    }
+    if wanted("large-cluster") {
+        text += &large_cluster::table(args.chunkservers, args.rounds, watched)?;
+    }
+    if wanted("drain") {
+        text += &drain::table(&args.workload, args.span, args.rounds, watched)?;
     }
     print!("{text}");
     std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))

@@ -1,0 +1,104 @@
+//! How fast a chunkserver is drained to a new one, compared with a plain copy on the same disk, and what guests notice.
+//!
+//! Called by `main`.
+
+use crate::fio::{self, Workload};
+use crate::report::median;
+use crate::{floor, load};
+use anyhow::{Context, anyhow};
+use spline_harness::{Cluster, Export, Shape};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// They run at the same time, on the volume that moves.
+const GUESTS: [Workload; 2] = [
+    Workload { name: "read", rw: "randread", block_bytes: 4096, depth: 1 },
+    Workload { name: "write", rw: "randwrite", block_bytes: 4096, depth: 1 },
+];
+
+/// Name, config of the chunkservers, and guests.
+const CASES: [(&str, &str, &[Workload]); 3] = [
+    ("default, guests", "", &GUESTS),
+    ("default, idle", "", &[]),
+    ("no limit, idle", "snapshot_rate = \"0\"\n", &[]),
+];
+
+/// The results of one drain.
+struct Drained {
+    /// MB/s of the drain, and of the plain copy.
+    speeds: (f64, f64),
+    /// The p99 of each guest in microseconds, during the drain and before it.
+    p99: Vec<(f64, f64)>,
+}
+
+/// Drains `span` bytes in each case whose name contains `wanted`. Guests are `watched` before that. Returns a section of the report.
+///
+/// # Errors
+/// If a server does not start, a request fails, or the drain does not end.
+pub fn table(wanted: &str, span: u64, rounds: u32, watched: Duration) -> anyhow::Result<String> {
+    let mut speeds =
+        "\n| throttle, load | drain, MB/s | plain copy, MB/s | ratio |\n|---|---:|---:|---:|\n".to_owned();
+    let mut waits =
+        "\n| guest | p99 during the drain, µs | before, µs | ratio |\n|---|---:|---:|---:|\n".to_owned();
+    for (name, config, guests) in CASES.into_iter().filter(|(name, ..)| name.contains(wanted)) {
+        let all =
+            (0..rounds).map(|_| drain(config, guests, span, watched)).collect::<anyhow::Result<Vec<_>>>()?;
+        speeds += &row(name, all.iter().map(|round| round.speeds));
+        for (at, guest) in guests.iter().enumerate() {
+            waits += &row(guest.name, all.iter().map(|round| round.p99[at]));
+        }
+    }
+    Ok(format!("\n## Draining a disk\n{speeds}{waits}"))
+}
+
+fn row(name: &str, pairs: impl Iterator<Item = (f64, f64)>) -> String {
+    let (left, right, ratios): (Vec<_>, Vec<_>, Vec<_>) = pairs.map(|(a, b)| (a, b, a / b)).collect();
+    format!("| {name} | {:.0} | {:.0} | {:.2} |\n", median(&left), median(&right), median(&ratios))
+}
+
+fn drain(config: &'static str, guests: &[Workload], span: u64, watched: Duration) -> anyhow::Result<Drained> {
+    let mut cluster =
+        Cluster::start_as(&Shape { default_times: true, chunkserver_config: config, ..Shape::default() })?;
+    cluster.create_volume("bench", &span.to_string())?;
+    let export = cluster.export("bench", false)?;
+    fio::fill(&export.uri(), &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 }, span)?;
+    let old = cluster.status()?.server(0).context("the first chunkserver is not listed")?.id.to_string();
+    let copy = floor::copy_mb_per_second(cluster.dir(), span.min(1 << 30))?;
+    floor::uncache(cluster.dir())?;
+    let before = beside(guests, &export, span, || {
+        std::thread::sleep(if guests.is_empty() { Duration::ZERO } else { watched });
+        Ok(())
+    })?;
+    floor::uncache(cluster.dir())?;
+    // In the old one's zone, so that it gets those replicas and no others.
+    cluster.add_chunkserver_in(1, config)?;
+    let begun = Instant::now();
+    let during = beside(guests, &export, span, || {
+        cluster.spline(&["cluster", "drain", &old, "--wait", "10m"]).map(drop)
+    })?;
+    let speed = span as f64 / 1e6 / begun.elapsed().as_secs_f64();
+    Ok(Drained { speeds: (speed, copy), p99: during.into_iter().zip(before).collect() })
+}
+
+/// Runs guests for as long as `work` takes. Returns the p99 of each.
+fn beside(
+    guests: &[Workload],
+    export: &Export,
+    span: u64,
+    work: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<Vec<f64>> {
+    let goes_on = AtomicBool::new(true);
+    let run = |guest| {
+        load::run_while(&export.socket, &export.volume, guest, span, |_| goes_on.load(Ordering::Relaxed))
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = guests.iter().map(|guest| scope.spawn(move || run(guest))).collect();
+        let done = work();
+        goes_on.store(false, Ordering::Relaxed);
+        done?;
+        threads
+            .into_iter()
+            .map(|thread| Ok(thread.join().map_err(|_| anyhow!("a guest panicked"))??.p99_us))
+            .collect()
+    })
+}

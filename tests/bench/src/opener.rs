@@ -1,0 +1,62 @@
+//! Opens a volume and allocates its segments as a gateway does, with the client by which gateways find the leader.
+//!
+//! Called by [`crate::metadata`] and [`crate::large_cluster`].
+
+use spline_harness::cluster::START_LIMIT;
+use spline_harness::wait_until;
+use spline_rpc::leader::{Call, Leader, Repeat};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::sessions_client::SessionsClient;
+use spline_types::Level;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+/// A call that may be repeated.
+pub(crate) const CALL: Call<'static> = Call { cluster: None, repeat: Repeat::Harmless };
+/// Longest wait for an answer, more than an election takes.
+pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
+
+/// The sessions of one volume.
+pub(crate) struct Opener {
+    runtime: Runtime,
+    leader: Leader,
+    open: pb::OpenSessionRequest,
+    next: pb::AllocateSegmentRequest,
+}
+
+impl Opener {
+    pub(crate) fn new(addresses: Vec<String>, volume: &str) -> anyhow::Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let open = pb::OpenSessionRequest {
+            volume: volume.into(),
+            gateway: "bench".into(),
+            newest_level: Level::newest().get(),
+            ..Default::default()
+        };
+        Ok(Self { runtime, leader: Leader::new(addresses, CALL_LIMIT), open, next: Default::default() })
+    }
+
+    /// Opens a new session, as soon as a server leads.
+    pub(crate) fn open(&mut self) -> anyhow::Result<()> {
+        let opened = wait_until("the volume to open", START_LIMIT, || {
+            let asked = self.leader.ask(CALL, self.open.clone(), |to, request| async {
+                SessionsClient::new(to).open(request).await
+            });
+            Ok(Some(self.runtime.block_on(asked)?.message))
+        })?;
+        self.next.volume_id = opened.volume.unwrap_or_default().id;
+        self.next.epoch = opened.epoch;
+        self.next.index = opened.segments.len() as u32;
+        Ok(())
+    }
+
+    /// Allocates the first segment that the volume lacks.
+    pub(crate) fn allocate(&mut self) -> anyhow::Result<()> {
+        let asked = self.leader.ask(CALL, self.next, |to, request| async {
+            SessionsClient::new(to).allocate_segment(request).await
+        });
+        self.runtime.block_on(asked)?;
+        self.next.index += 1;
+        Ok(())
+    }
+}
