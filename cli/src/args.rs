@@ -378,7 +378,7 @@ pub enum Cluster {
         /// Wait until every copyset is healthy, at most for this time, such as 1min or 60 (seconds); then fail, and say what is missing
         #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
         wait: Option<u32>,
-        /// List every copyset, not only those that are not healthy
+        /// List every copyset, not only the first that are not healthy
         #[arg(long)]
         copysets: bool,
     },

@@ -108,6 +108,8 @@ pub struct ClusterStatus {
     pub level: u32,
     /// The newest level that the metadata server's build knows; 0 if it does not report one.
     pub newest_level: u32,
+    /// Set while replicas are due to be rebuilt.
+    pub rebuild: Option<Left>,
 }
 
 /// A check of all disks, as `cluster scrub` shows it.
@@ -146,6 +148,15 @@ pub struct ChunkserverScrub {
     pub uncompared_chunks: u64,
 }
 
+/// What is still to be copied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+pub struct Left {
+    /// Bytes.
+    pub bytes_left: u64,
+    /// The time that they take at the speed of the last minute; `null` if nothing was copied in it.
+    pub seconds_left: Option<u64>,
+}
+
 /// A problem that needs action.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Warning {
@@ -156,7 +167,7 @@ pub struct Warning {
 }
 
 /// A chunkserver as the metadata server sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Chunkserver {
     /// Its id.
     pub id: u32,
@@ -180,6 +191,14 @@ pub struct Chunkserver {
     pub leaders: u32,
     /// Its version.
     pub version: String,
+    /// The newest level that its build knows; 0 if that is not reported.
+    pub newest_level: u32,
+    /// Its replicas that have not caught up.
+    pub lagging: u32,
+    /// Set while it is drained, and when it is empty.
+    pub drain: Option<Left>,
+    /// The rest of its maintenance, milliseconds; 0 if it has none.
+    pub maintenance_left_ms: u64,
 }
 
 /// A copyset as the metadata server sees it.
@@ -406,6 +425,7 @@ impl MdsClient {
                 .collect(),
             level: reply.level,
             newest_level: reply.newest_level,
+            rebuild: reply.rebuild.map(left),
         })
     }
 
@@ -529,6 +549,10 @@ fn volume(pb: pb::Volume) -> Volume {
     }
 }
 
+fn left(pb: pb::CopiesLeft) -> Left {
+    Left { bytes_left: pb.bytes, seconds_left: pb.seconds }
+}
+
 fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
     Chunkserver {
         id: pb.id,
@@ -541,6 +565,10 @@ fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
         full: pb.full,
         copysets: pb.copysets,
         leaders: pb.leaders,
+        newest_level: pb.newest_level,
+        lagging: pb.lagging,
+        drain: pb.drain.map(left),
+        maintenance_left_ms: pb.maintenance_left_ms,
         version: pb.version,
     }
 }

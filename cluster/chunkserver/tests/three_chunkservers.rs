@@ -42,6 +42,12 @@ struct State {
     reclaimed: bool,
     /// Heartbeats since this metadata server was replaced by one of another cluster, which knows no copyset.
     replaced: Option<u32>,
+    /// Chunkservers beyond the first members get a replica that joins.
+    grows: bool,
+    change: Option<pb::ChangeMembers>,
+    /// The last report of each chunkserver, and all members that leaders have reported.
+    reports: BTreeMap<u32, pb::CopysetReport>,
+    memberships: BTreeSet<Vec<u64>>,
 }
 
 impl State {
@@ -64,6 +70,18 @@ struct Mds {
 impl Mds {
     fn new(members: u32) -> Self {
         Self { state: Arc::default(), members }
+    }
+
+    /// Waits until `look` finds something in the state.
+    async fn until<T>(&self, what: &str, look: impl Fn(&State) -> Option<T>) -> T {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            if let Some(found) = look(&self.state.lock().expect("test")) {
+                return found;
+            }
+            assert!(Instant::now() < end, "never came true: {what}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     /// Serves at `address`. Returns the actual address, and the task to abort.
@@ -119,13 +137,23 @@ impl Cluster for Mds {
                 ..Default::default()
             })
             .collect();
-        if state.ids.len() == self.members as usize {
+        if let Some(report) = request.copysets.first() {
+            assert_eq!(report.usage_from, 0, "this server is of a build that takes all usage for the whole");
+            state.memberships.extend(Some(report.members.clone()).filter(|members| !members.is_empty()));
+            state.reports.insert(request.chunkserver_id, report.clone());
+        }
+        if let (true, Some(change)) = (leads, state.change.clone()) {
+            reply
+                .operators
+                .push(pb::Operator { copyset: COPYSET, change: Some(pb::operator::Change::Members(change)) });
+        }
+        if state.grows || state.ids.len() == self.members as usize {
             let assignment = pb::CopysetAssignment {
                 id: COPYSET,
                 members: (1..=u64::from(self.members)).collect(),
                 bootstrap: !state.led,
                 replica: request.chunkserver_id.into(),
-                joins: false,
+                joins: request.chunkserver_id > self.members,
             };
             reply.assignments.push(assignment);
         }
@@ -312,6 +340,49 @@ async fn io_fencing_restart_and_a_lost_server() {
     let state = mds.state.lock().expect("test");
     assert_eq!(state.registered_zones, BTreeSet::from([("default".into(), true)]));
     assert_eq!(state.zones, BTreeSet::from([String::new()]), "no zone is configured: it stays as registered");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
+    let mds = Mds::new(1);
+    let state = || mds.state.lock().expect("test");
+    state().grows = true;
+    let (at, _serving) = mds.serve("127.0.0.1:0").await;
+    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
+    let mut servers = Vec::new();
+    for dir in &dirs {
+        servers.push(start(dir.path(), at, "127.0.0.1:0").await);
+    }
+    let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
+    let mut client = Client::new(&addresses);
+    client.ask(ChunkOp::Write, 1, 0, 5, b"hello").await.expect("writes");
+    state().change = Some(pb::ChangeMembers { add: vec![2, 3], remove: vec![] });
+    mds.until("three vote", |state| state.memberships.contains(&vec![1, 2, 3]).then_some(())).await;
+    assert!(state().memberships.iter().all(|members| members.len() != 2));
+
+    // Without 3, the voters 1 and 3 have no majority. So the change stops half way, and its leader ends there.
+    servers.remove(2).shutdown().await;
+    state().change = Some(pb::ChangeMembers { add: vec![], remove: vec![2] });
+    mds.until("both have logged the first half", |state| {
+        let both = [state.reports.get(&1)?, state.reports.get(&2)?];
+        let is_changing = both.iter().any(|report| report.leader && report.members.is_empty());
+        (is_changing && both[0].log_end_index == both[1].log_end_index).then_some(())
+    })
+    .await;
+    state().change = None;
+    for server in servers.drain(..) {
+        server.shutdown().await;
+    }
+    state().memberships.clear();
+    for (dir, address) in dirs.iter().zip(&addresses) {
+        servers.push(start(dir.path(), at, &address.to_string()).await);
+    }
+    let first = mds.until("members are reported", |state| state.memberships.first().cloned()).await;
+    assert_eq!(first, [1, 3]);
+    assert_eq!(client.ask(ChunkOp::Read, 1, 0, 5, b"").await.expect("reads"), &b"hello"[..]);
+    for server in servers {
+        server.shutdown().await;
+    }
 }
 
 /// After a planned restart, earlier writes need not be replayed.

@@ -5,7 +5,7 @@
 //! types.
 //!
 //! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats, [`upgrade`] raises the cluster's level,
-//! [`scrub`] follows a check of all disks.
+//! [`scrub`] follows a check of all disks, [`watch`] makes the status, [`counts`] has the metrics of heartbeats.
 
 pub mod counts;
 pub mod orders;
@@ -13,10 +13,10 @@ pub mod registration;
 pub mod scrub;
 mod tick;
 pub mod upgrade;
+pub mod watch;
 
 use crate::command::{Answer, Command, LeaderReport, Members};
 use crate::context::{Context, unix_ms};
-use crate::health::changes::Told;
 use crate::health::{lack, sites};
 use crate::ledger::Revision;
 use crate::placement::{Shape, plan_copysets};
@@ -62,16 +62,15 @@ pub struct Cluster {
     /// Held while copysets are created, so that simultaneous heartbeats do not create them twice.
     forming: Arc<tokio::sync::Mutex<()>>,
     plans: Arc<tick::Plans>,
-    /// The last logged condition of the cluster.
-    told: Arc<Mutex<Told>>,
+    watch: Arc<Mutex<watch::Watch>>,
     scrubs: Arc<Mutex<Scrubs>>,
 }
 
 impl Cluster {
     /// Uses the shared context.
     pub fn new(context: Arc<Context>) -> Self {
-        let (forming, plans, told, scrubs) = Default::default();
-        Self { context, forming, plans, told, scrubs }
+        let (forming, plans, watch, scrubs) = Default::default();
+        Self { context, forming, plans, watch, scrubs }
     }
 
     /// Registers a store and returns its id. The same store always gets the same id.
@@ -129,6 +128,7 @@ impl Cluster {
         let known = self.context.ledger.read(|state| state.chunkserver(id).cloned()).await?;
         let Some(known) = known else {
             if self.context.ledger.peek(|state| state.has_forgotten(id)) {
+                self.context.topology().unknown_came(id, address, Instant::now());
                 return Err(crate::state::placing::forgotten(id));
             }
             if !store_uuid.is_empty() && self.context.ledger.peek(MetaState::history) > 0 {
@@ -143,9 +143,11 @@ impl Cluster {
                 tracing::warn!(%id, address, "chunkserver registered after the restored backup was made, and is added again");
                 return Err(Refusal::unavailable("the chunkserver was added again, repeat the report"));
             }
+            self.context.topology().unknown_came(id, address, Instant::now());
             return Err(Refusal::not_found(format!("no such chunkserver, register first: id={id}")));
         };
         if !store_uuid.is_empty() && known.store_uuid != *store_uuid {
+            self.context.topology().unknown_came(id, address, Instant::now());
             return Err(Refusal::precondition(format!(
                 "chunkserver {id} has another disk here; was this metadata server restored from an old backup: store={store_uuid} known={}",
                 known.store_uuid
@@ -356,9 +358,10 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
         if state.copyset(replica.copyset).is_some_and(|copyset| copyset.news_in(&report)) {
             reports.push(report);
         }
-        for (volume, deletion) in state.deletions() {
-            if deletion.remaining.contains_key(&replica.copyset.get()) && replica.reclaimed.contains(&volume)
-            {
+        // Reclaims are ordered in this sequence, so those that are done are among the first.
+        let last = replica.reclaimed.iter().max();
+        for volume in state.deletions_in(replica.copyset).take_while(|volume| Some(volume) <= last) {
+            if replica.reclaimed.contains(&volume) {
                 reclaimed.entry(volume).or_default().push(replica.copyset);
             }
         }

@@ -24,7 +24,7 @@ const STRANGER_FOR: Duration = Duration::from_secs(30);
 
 /// How long a chunkserver counts as waiting after it tried to register. It tries again twice a second.
 const WAITING_FOR: Duration = Duration::from_secs(5);
-/// Most waiting chunkservers that are remembered, because the status names each.
+/// Most waiting or unknown chunkservers that are remembered, because the status names each.
 const WAITING_MAX: usize = 8;
 
 /// Whether and since when a chunkserver is up.
@@ -82,6 +82,8 @@ pub struct Topology {
     stranger: Option<Instant>,
     /// Chunkservers that tried to register and must try again, by address: when, and why.
     waiting: BTreeMap<String, (Instant, String)>,
+    /// Chunkservers whose reports were refused because the metadata does not know them: when, and their addresses.
+    unknown: BTreeMap<ChunkserverId, (Instant, String)>,
     /// This server runs on an old copy of the metadata.
     outdated: bool,
 }
@@ -102,6 +104,7 @@ impl Topology {
             held: HashMap::new(),
             stranger: None,
             waiting: BTreeMap::new(),
+            unknown: BTreeMap::new(),
             outdated: false,
         }
     }
@@ -200,6 +203,25 @@ impl Topology {
     pub fn waiting(&self, now: Instant) -> impl Iterator<Item = &str> {
         let is_late = move |asked: Instant| now.saturating_duration_since(asked) < WAITING_FOR;
         self.waiting.values().filter(move |(asked, _)| is_late(*asked)).map(|(_, why)| why.as_str())
+    }
+
+    /// Records that a chunkserver has reported which the metadata does not know.
+    pub fn unknown_came(&mut self, id: ChunkserverId, address: &str, now: Instant) {
+        self.unknown.retain(|other, (came, _)| {
+            *other != id && now.saturating_duration_since(*came) < self.down_after
+        });
+        if self.unknown.len() < WAITING_MAX {
+            self.unknown.insert(id, (now, address.to_owned()));
+        }
+    }
+
+    /// Such chunkservers that still report, and their addresses.
+    pub fn unknown(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &str)> {
+        let lately = self
+            .unknown
+            .iter()
+            .filter(move |(_, (came, _))| now.saturating_duration_since(*came) < self.down_after);
+        lately.map(|(id, (_, address))| (*id, address.as_str()))
     }
 
     /// Connections that a chunkserver refused lately, because they were meant for another process.

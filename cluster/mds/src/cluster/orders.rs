@@ -84,7 +84,7 @@ pub struct Orders {
     pub digests: Digests,
     /// Copysets whose usage its next report must have whole.
     pub usage_wanted: Vec<CopysetId>,
-    /// How many rows of the state were looked at for this answer.
+    /// Rows of copysets and deletions that were looked at for this heartbeat, each counted once.
     pub rows: usize,
 }
 
@@ -143,9 +143,8 @@ pub fn orders(
         } else if let Some(to) = transfers.get(&copyset) {
             orders.transfers.push((copyset, *to));
         }
-        let deleted = state.deletions().filter(|(_, left)| left.remaining.contains_key(&copyset.get()));
         let room = RECLAIMS_MAX - orders.reclaims.len();
-        orders.reclaims.extend(deleted.map(|(volume, _)| (copyset, volume)).take(room));
+        orders.reclaims.extend(state.deletions_in(copyset).map(|volume| (copyset, volume)).take(room));
     }
     let removed = topology.held(id).filter(|(copyset, held)| {
         let learners = topology.leader(*copyset, now).and_then(|leader| leader.learners.as_deref());
@@ -156,6 +155,7 @@ pub fn orders(
     if is_changing || (waiting && topology.up_for(id, now) < BUSY_LIMIT) {
         orders.interval = BUSY_INTERVAL.min(config.heartbeat);
     }
+    orders.rows += orders.reclaims.len();
     orders.usage_wanted.truncate(led.div_ceil(USAGE_PARTS).max(USAGE_WANTED_MIN));
     orders.digests = Digests {
         book: unless_known(&mut orders.book, has.book),

@@ -4,12 +4,7 @@
 
 use super::Cluster;
 use crate::command::Command;
-use crate::health::changes::Change;
-use crate::health::{Condition, condition, health};
-use crate::metrics::Levels;
 use crate::scheduler::{self, Limits, Operator, View};
-use crate::state::MetaState;
-use crate::topology::{ServerState, Topology};
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -37,20 +32,11 @@ impl Cluster {
     pub async fn tick(&self) {
         let now = Instant::now();
         self.end_transfers(now);
-        let (view, levels, changes) = self.context.ledger.peek(|state| {
-            let sessions = self.context.leases().alive(now);
-            let topology = self.context.topology();
-            let view = View::of(state, &topology, self.transfers_in_flight(), now);
-            let condition = condition(state, &topology, &self.context.config, now);
-            let changes = match topology.is_starting(now) {
-                true => Vec::new(),
-                false => self.told.lock().unwrap_or_else(PoisonError::into_inner).changes(&condition),
-            };
-            let levels = levels(state, &topology, &view, sessions, condition, now);
-            (view, levels, changes)
-        });
-        changes.iter().for_each(Change::log);
-        self.context.metrics.set(&levels);
+        self.watch(now);
+        let view = self
+            .context
+            .ledger
+            .peek(|state| View::of(state, &self.context.topology(), self.transfers_in_flight(), now));
         if self.context.is_newest().is_err() {
             return;
         }
@@ -104,37 +90,5 @@ impl Cluster {
 
     pub(super) fn transfers_in_flight(&self) -> BTreeMap<CopysetId, ChunkserverId> {
         self.transfers().iter().map(|(copyset, transfer)| (*copyset, transfer.to)).collect()
-    }
-}
-
-fn levels(
-    state: &MetaState,
-    topology: &Topology,
-    view: &View,
-    sessions: usize,
-    condition: Condition,
-    now: Instant,
-) -> Levels {
-    let servers_in =
-        |wanted: ServerState| view.servers.values().filter(|server| server.state == wanted).count();
-    let mut copysets: BTreeMap<&'static str, usize> = BTreeMap::new();
-    for name in ["healthy", "degraded", "unavailable"] {
-        copysets.insert(name, 0);
-    }
-    for (id, copyset) in state.copysets() {
-        *copysets.entry(health(state, topology, id, copyset, now).state).or_insert(0) += 1;
-    }
-    let replacing = view.copysets.iter().filter(|copyset| copyset.replacing.is_some()).count();
-    Levels {
-        volumes: state.volume_count(),
-        deletions: state.deletions().count(),
-        sessions,
-        operators: replacing + view.transfers.len(),
-        chunkservers: [ServerState::Up, ServerState::Down, ServerState::Gone]
-            .map(|wanted| (wanted.name(), servers_in(wanted)))
-            .to_vec(),
-        copysets: copysets.into_iter().collect(),
-        condition,
-        level: state.level(),
     }
 }

@@ -3,12 +3,12 @@
 //! Called by [`crate::cluster`] with each tick. `cluster status` shows the current condition, the log its history.
 
 use super::{Condition, Warning, Writes};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-/// The warnings that were logged and still hold: their texts by kind.
+/// The warnings that were logged and still hold: their kinds and subjects.
 #[derive(Debug, Default)]
 pub struct Told {
-    warnings: BTreeMap<&'static str, String>,
+    warnings: BTreeSet<(&'static str, String)>,
 }
 
 /// A change to log.
@@ -24,36 +24,14 @@ impl Told {
     /// The changes since the last call.
     pub fn changes(&mut self, condition: &Condition) -> Vec<Change> {
         let writes = condition.writes;
-        let is_new = |warning: &&Warning| match self.warnings.get(warning.kind) {
-            Some(told) => names_servers(warning.kind) && *told != warning.text,
-            None => true,
-        };
+        let key = |warning: &Warning| (warning.kind, warning.subject.clone());
+        let before = std::mem::replace(&mut self.warnings, condition.warnings.iter().map(key).collect());
         let holds = |kind: &&str| condition.warnings.iter().any(|warning| warning.kind == *kind);
-        let over = self.warnings.keys().filter(|kind| !holds(kind));
-        let better = over.map(|kind| Change::Better(kind, writes));
-        let worse = condition.warnings.iter().filter(is_new);
-        let changes = worse.map(|warning| Change::Worse(warning.clone(), writes)).chain(better).collect();
-        let texts = condition.warnings.iter().map(|warning| (warning.kind, warning.text.clone()));
-        self.warnings = texts.collect();
-        changes
+        let over: BTreeSet<_> = before.iter().map(|(kind, _)| *kind).filter(|kind| !holds(kind)).collect();
+        let better = over.into_iter().map(|kind| Change::Better(kind, writes));
+        let worse = condition.warnings.iter().filter(|warning| !before.contains(&key(warning)));
+        worse.map(|warning| Change::Worse(warning.clone(), writes)).chain(better).collect()
     }
-}
-
-/// Whether a warning is logged again when its text changes. Most texts contain the number of affected copysets, which changes with each
-/// copyset that recovers.
-fn names_servers(kind: &str) -> bool {
-    matches!(
-        kind,
-        "no_copysets"
-            | "stopped"
-            | "down"
-            | "address"
-            | "out_of_reach"
-            | "damaged"
-            | "differing"
-            | "refusals"
-            | "unknown_replicas"
-    )
 }
 
 /// The text to log when a kind of warning no longer holds.
@@ -76,6 +54,13 @@ fn remedied(kind: &str) -> &str {
         "unknown_replicas" => "this metadata server knows the copysets of all replicas",
         "waiting" => "no chunkserver waits to join",
         "level" => "the cluster has the level of this build",
+        "last_replica" => "no copyset is down to its last replica",
+        "lagging" => "no replica lags behind its leader",
+        "metadata" => "the metadata survives the loss of a server again",
+        "nearly_full" => "no disk is nearly full",
+        "no_place" => "every change of replicas has a place",
+        "unknown_servers" => "no unknown chunkserver reports any more",
+        "builds" => "all chunkservers run the build of this metadata server",
         other => other,
     }
 }
@@ -84,7 +69,7 @@ impl Change {
     /// Logs the change.
     pub fn log(&self) {
         match self {
-            Self::Worse(Warning { kind, text }, writes) => {
+            Self::Worse(Warning { kind, text, .. }, writes) => {
                 tracing::warn!(warning = kind, writes = writes.name(), "{text}");
             }
             Self::Better(kind, writes) => {
@@ -99,7 +84,11 @@ mod tests {
     use super::*;
 
     fn condition(warnings: &[(&'static str, &str)]) -> Condition {
-        let warning = |(kind, text): &(&'static str, &str)| Warning { kind, text: (*text).to_owned() };
+        let warning = |(kind, text): &(&'static str, &str)| Warning {
+            kind,
+            text: (*text).to_owned(),
+            subject: if *kind == "down" { text } else { "" }.to_owned(),
+        };
         Condition { writes: Writes::Wait, warnings: warnings.iter().map(warning).collect() }
     }
 

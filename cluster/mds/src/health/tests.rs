@@ -1,9 +1,13 @@
 use super::*;
 use crate::command::{Command, Members};
-use crate::topology::{Heartbeat, ReplicaReport};
+use crate::state::placing::Decision;
+use crate::topology::{Heartbeat, ReplicaReport, Unsound};
+use spline_types::{CopysetId, Level, ReplicaId};
 use std::time::Duration;
 
 const DOWN_AFTER: Duration = Duration::from_secs(5);
+/// The wall clock at the start.
+const START_MS: u64 = 1_000_000_000;
 
 /// Chunkservers 1 to 4 in different zones, and two copysets on 1, 2, 3, led by 1 and 2.
 struct Lab {
@@ -11,6 +15,7 @@ struct Lab {
     topology: Topology,
     config: Config,
     start: Instant,
+    past: Past,
 }
 
 fn id(raw: u32) -> ChunkserverId {
@@ -22,7 +27,7 @@ impl Lab {
     fn empty(zones: &[&str]) -> Self {
         let start = Instant::now();
         let (state, topology) = (MetaState::default(), Topology::new(DOWN_AFTER, start));
-        let mut lab = Self { state, topology, config: Config::default(), start };
+        let mut lab = Self { state, topology, config: Config::default(), start, past: Past::default() };
         for (number, zone) in (1..).zip(zones) {
             lab.register(number, &format!("10.0.0.{number}:6800"), zone);
             lab.hear(number, Heartbeat::default(), start);
@@ -68,15 +73,40 @@ impl Lab {
         }
     }
 
+    fn scene(&self, now: Instant) -> Scene<'_> {
+        let now_ms = START_MS + (now - self.start).as_millis() as u64;
+        Scene { state: &self.state, topology: &self.topology, config: &self.config, now, now_ms }
+    }
+
+    fn condition(&self, now: Instant) -> Condition {
+        condition(&self.scene(now), &Survey::of(&self.scene(now)), &self.past)
+    }
+
+    /// Looks at the cluster as the tick does.
+    fn watch(&mut self, now: Instant) {
+        let mut past = std::mem::take(&mut self.past);
+        past.note(&self.scene(now), &Survey::of(&self.scene(now)));
+        self.past = past;
+    }
+
+    fn decide(&mut self, decision: Decision) {
+        self.state.apply(&Command::Place(decision)).expect("decided");
+    }
+
+    #[track_caller]
+    fn says(&self, now: Instant, words: &str) {
+        assert!(self.text(now).contains(words), "{}", self.text(now));
+    }
+
     /// The condition at `now`: the state of writes, and the kinds of the warnings.
     fn told(&self, now: Instant) -> (Writes, Vec<&'static str>) {
-        let condition = condition(&self.state, &self.topology, &self.config, now);
+        let condition = self.condition(now);
         assert!(condition.warnings.iter().all(|warning| Warning::KINDS.contains(&warning.kind)));
         (condition.writes, condition.warnings.iter().map(|warning| warning.kind).collect())
     }
 
     fn text(&self, now: Instant) -> String {
-        let condition = condition(&self.state, &self.topology, &self.config, now);
+        let condition = self.condition(now);
         condition.warnings.into_iter().map(|warning| warning.text + "\n").collect()
     }
 }
@@ -93,7 +123,8 @@ fn one_of_three_is_lost_and_writes_go_on() {
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 2, 4], later);
     assert_eq!(lab.told(later), (Writes::GoOn, vec!["degraded", "down"]));
-    assert!(lab.text(later).contains("chunkserver 3 is down: see the log there,"), "{}", lab.text(later));
+    lab.says(later, "2 of 2 copysets have 2 of 3 replicas: start what is down, or they are rebuilt in 9 min");
+    lab.says(later, "chunkserver 3 (10.0.0.3, c) is down, silent for 5 s: start it; there: journalctl -u");
     // A chunkserver without replicas may be retired.
     let much_later = later + DOWN_AFTER;
     lab.hear_all(&[1, 2, 3], much_later);
@@ -105,12 +136,12 @@ fn two_of_three_are_lost_and_writes_wait_whatever_the_leader_says() {
     let mut lab = Lab::new();
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 4], later);
-    let copyset = lab.state.copyset(CopysetId::new(1)).expect("there");
-    let Health { state, reason, .. } = health(&lab.state, &lab.topology, CopysetId::new(1), copyset, later);
+    let health = Survey::of(&lab.scene(later)).copysets.remove(0);
+    let (state, reason) = (health.state, health.reason());
     assert_eq!((state, reason.as_str()), ("unavailable", "chunkserver 2 is down; chunkserver 3 is down"));
-    assert_eq!(lab.told(later), (Writes::Wait, vec!["unavailable", "down"]));
+    assert_eq!(lab.told(later), (Writes::Wait, vec!["unavailable", "last_replica", "down", "down"]));
     assert!(lab.text(later).contains("wait in 2 of 2 copysets"), "{}", lab.text(later));
-    assert!(lab.text(later).contains("chunkservers 2, 3 are down"), "{}", lab.text(later));
+    lab.says(later, "2 of 2 copysets have one living replica: bring");
 }
 
 #[test]
@@ -136,7 +167,10 @@ fn a_metadata_server_that_has_just_started_does_not_know_yet() {
     let mut lab = Lab::new();
     lab.topology = Topology::new(DOWN_AFTER, lab.start);
     assert_eq!(lab.told(lab.start), (Writes::Unknown, vec!["starting"]));
-    assert_eq!(lab.told(lab.start + DOWN_AFTER), (Writes::Wait, vec!["unavailable", "down"]));
+    assert_eq!(
+        lab.told(lab.start + DOWN_AFTER),
+        (Writes::Wait, vec!["unavailable", "last_replica", "down", "down", "down"])
+    );
 }
 
 #[test]
@@ -150,7 +184,11 @@ fn a_full_member_refuses_what_needs_new_space() {
     assert!(lab.text(lab.start).contains("in 2 of 2 copysets, chunkserver 3 is full: add space"));
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1], later);
-    assert_eq!(lab.told(later), (Writes::Wait, vec!["unavailable", "full", "down"]), "the worst counts");
+    assert_eq!(
+        lab.told(later),
+        (Writes::Wait, vec!["unavailable", "full", "last_replica", "down", "down"]),
+        "the worst counts"
+    );
 }
 
 #[test]
@@ -240,4 +278,133 @@ fn findings_of_checks_stand_until_a_full_check_is_clean() {
     assert_eq!(hear(3, 0, 0, false).1, ["damaged", "differing"], "it was only restarted");
     assert_eq!(hear(3, 0, 1, true).1, ["differing"]);
     assert_eq!(hear(3, 0, 0, true), (Writes::GoOn, vec![]));
+}
+
+/// A heartbeat with the replica of copyset 1 on this chunkserver. Chunkserver 1 leads.
+fn applied(number: u32, applied: u64) -> Heartbeat {
+    let replica = |number| ReplicaId::new(id(number), 0);
+    let report = ReplicaReport {
+        copyset: CopysetId::new(1),
+        replica: replica(number),
+        leader: number == 1,
+        term: 1,
+        applied,
+        members: [1, 2, 3].map(replica).to_vec(),
+        ..ReplicaReport::default()
+    };
+    Heartbeat { replicas: vec![report], ..Heartbeat::default() }
+}
+
+#[test]
+fn a_member_that_has_restarted_is_not_healthy_before_it_has_caught_up() {
+    let mut lab = Lab::new();
+    let now = lab.start;
+    lab.hear(1, applied(1, 500), now);
+    lab.hear(3, applied(3, 400), now);
+    assert_eq!(lab.told(now).1, [""; 0], "under load it is always some entries behind");
+    lab.hear(3, Heartbeat { is_first: true, ..applied(3, 400) }, now);
+    lab.hear(3, applied(3, 450), now);
+    lab.says(now, "chunkserver 3 has not caught up in 1 of 2 copysets");
+    assert_eq!(Survey::of(&lab.scene(now)).copysets[0].state, "degraded");
+    lab.hear(1, applied(1, 600), now);
+    lab.hear(3, applied(3, 550), now);
+    assert_eq!(lab.told(now).1, [""; 0]);
+    lab.hear(3, applied(3, 100), now);
+    assert_eq!(lab.told(now), (Writes::GoOn, vec!["lagging"]), "an older build applies its log again");
+}
+
+#[test]
+fn a_member_that_awaits_its_snapshot_has_a_time_left_and_no_part_in_a_majority() {
+    let mut lab = Lab::new();
+    let mut now = lab.start;
+    for copied in 0..=4 {
+        now += Duration::from_secs(1);
+        let mut heartbeat = applied(1, 9);
+        let leads = &mut heartbeat.replicas[0];
+        (leads.stored, leads.copied) = (Some(844 << 30), Some(copied << 30));
+        leads.awaiting_snapshot = vec![ReplicaId::new(id(3), 0)];
+        lab.hear(1, heartbeat, now);
+        lab.hear_all(&[2, 3], now);
+        lab.watch(now);
+    }
+    lab.says(now, "1 of 2 copysets have 2 of 3 replicas: being rebuilt, 840 GiB left, about 14 min");
+    now += DOWN_AFTER;
+    [1, 3].into_iter().for_each(|number| lab.topology.seen(id(number), now));
+    assert_eq!(Survey::of(&lab.scene(now)).copysets[0].state, "unavailable");
+}
+
+#[test]
+fn a_server_in_maintenance_may_be_down_until_that_ends() {
+    let mut lab = Lab::new();
+    lab.hear(3, Heartbeat { unit: "spline-chunkserver@disk3".into(), ..Heartbeat::default() }, lab.start);
+    lab.decide(Decision::Maintain {
+        chunkservers: Members(vec![id(3)]),
+        now_ms: START_MS,
+        until_ms: START_MS + 720_000,
+    });
+    let [during, after] = [11, 12].map(|minutes| lab.start + Duration::from_mins(minutes));
+    lab.hear_all(&[1, 2], during);
+    assert_eq!(lab.told(during).1, ["degraded"]);
+    lab.says(during, "chunkserver 3 is down for maintenance");
+    lab.hear_all(&[1, 2], after);
+    lab.says(after, "silent for 12 min: start it; there: journalctl -u spline-chunkserver@disk3");
+    lab.says(after, "wait to be rebuilt");
+}
+
+#[test]
+fn a_drain_has_the_bytes_of_its_replicas_left() {
+    let mut lab = Lab::new();
+    lab.decide(Decision::Drain(Members(vec![id(3)])));
+    let mut heartbeat = applied(1, 1);
+    heartbeat.replicas[0].stored = Some(77);
+    lab.hear(1, heartbeat, lab.start);
+    assert_eq!(Survey::of(&lab.scene(lab.start)).left, [(left::Goal::Drain(id(3)), 77)].into());
+    assert_eq!(lab.told(lab.start).1, [""; 0]);
+}
+
+#[test]
+fn filling_disks_changes_without_a_place_and_unknown_servers_are_told() {
+    let mut lab = Lab::new();
+    let disk = |used| Heartbeat { capacity: 100, used, ..Heartbeat::default() };
+    lab.hear(2, disk(85), lab.start);
+    lab.hear(3, disk(86), lab.start);
+    lab.topology.set_obstacles(vec!["no zone is free".into()]);
+    lab.topology.unknown_came(id(9), "10.0.0.9:6800", lab.start);
+    assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["nearly_full", "no_place", "unknown_servers"]));
+    lab.says(lab.start, "chunkserver 3 is more than 85 % full");
+    lab.hear_all(&[1, 2, 3], lab.start + DOWN_AFTER);
+    assert_eq!(lab.told(lab.start + DOWN_AFTER).1, ["no_place"]);
+}
+
+#[test]
+fn an_upgrade_may_take_a_week_whoever_leads_the_metadata() {
+    let week = Duration::from_hours(7 * 24);
+    let mut lab = Lab::new();
+    lab.watch(lab.start);
+    for (time, kinds) in [(week - DOWN_AFTER, vec![]), (week, vec!["builds", "level"])] {
+        lab.hear_all(&[1, 2, 3], lab.start + time);
+        assert_eq!(lab.told(lab.start + time).1, kinds);
+    }
+    let mut lab = Lab::new();
+    let build = |newest_level| Heartbeat {
+        version: spline_process::VERSION.into(),
+        newest_level,
+        running: week,
+        ..Heartbeat::default()
+    };
+    lab.hear(3, build(Level::NAMED), lab.start);
+    assert_eq!(lab.told(lab.start).1, [""; 0], "the new build has only just come");
+    lab.hear(4, build(Level::newest()), lab.start);
+    assert_eq!(lab.told(lab.start).1, ["builds", "level"]);
+}
+
+#[test]
+fn the_largest_cluster_fails_in_three_lines() {
+    let mut lab = Lab::empty(&["a", "b", "c", "d"].repeat(25));
+    let copysets =
+        (0..10_000).map(|at| Members([0, 1, 2].map(|next| id((at + next) % 100 + 1)).to_vec())).collect();
+    lab.state.apply(&Command::CreateCopysets { copysets }).expect("created");
+    let text = lab.text(lab.start + DOWN_AFTER);
+    assert!(text.lines().count() == 3 && text.contains("7, 8 and 92 more are down"), "{text}");
+    assert!(text.contains("10000 of 10000 copysets have no living replica"), "{text}");
 }

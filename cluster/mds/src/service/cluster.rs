@@ -1,20 +1,18 @@
 //! The service `Cluster`: chunkservers register and report, clients look up routes, operators ask for the status and change the cluster.
 
+mod status;
+
 use super::{Service, millis};
 use crate::cluster::Reporter;
 use crate::cluster::orders::{self, Digests, MemberChange, Orders, Place};
 use crate::cluster::registration::{Caller, Registration};
 use crate::cluster::scrub::{Check, Report, Stage};
-use crate::config::Config;
-use crate::health::{Health, condition, health};
 use crate::ledger::Revision;
 use crate::refusal::Refusal;
-use crate::scheduler::view::server_state;
 use crate::state::MetaState;
 use crate::topology::{Heartbeat, ReplicaReport, Topology, Unsound};
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
@@ -167,12 +165,7 @@ impl pb::cluster_server::Cluster for Service {
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusReply>, Status> {
         let term = self.term().await?;
-        self.serve("cluster.status", async {
-            let now = Instant::now();
-            let config = &term.context.config;
-            term.context.ledger.read(|state| status_reply(state, &term.context.topology(), config, now)).await
-        })
-        .await
+        self.serve("cluster.status", async { term.cluster.status().await.map(status::reply) }).await
     }
 }
 
@@ -327,60 +320,4 @@ fn routes_reply(state: &MetaState, topology: &Topology, wanted: &[u32], now: Ins
             .collect(),
     };
     pb::RoutesReply { chunkservers: orders::book(state).into_iter().map(address).collect(), routes }
-}
-
-fn status_reply(state: &MetaState, topology: &Topology, config: &Config, now: Instant) -> pb::StatusReply {
-    let mut replicas: HashMap<ChunkserverId, u32> = HashMap::new();
-    let mut leads: HashMap<ChunkserverId, u32> = HashMap::new();
-    for (id, copyset) in state.copysets() {
-        for member in copyset.servers() {
-            *replicas.entry(member).or_insert(0) += 1;
-        }
-        if let Some(leader) = topology.leader(id, now) {
-            *leads.entry(leader.chunkserver).or_insert(0) += 1;
-        }
-    }
-    let chunkservers = state.chunkservers().map(|server| {
-        let report = topology.server(server.id).and_then(|known| known.report.clone()).unwrap_or_default();
-        pb::ChunkserverStatus {
-            id: server.id.get(),
-            address: server.address.clone().unwrap_or_default(),
-            zone: server.zone.clone(),
-            state: server_state(server.gone, topology.is_up(server.id, now)).name().to_owned(),
-            last_heartbeat_ms: millis(topology.silent_for(server.id, now)),
-            capacity_bytes: report.capacity,
-            used_bytes: report.used,
-            full: report.full,
-            copysets: replicas.get(&server.id).copied().unwrap_or(0),
-            leaders: leads.get(&server.id).copied().unwrap_or(0),
-            version: report.version,
-        }
-    });
-    let copysets = state.copysets().map(|(id, copyset)| {
-        let Health { state: word, reason, .. } = health(state, topology, id, copyset, now);
-        pb::CopysetStatus {
-            id: id.get(),
-            members: raw(&copyset.servers()),
-            leader: topology.leader(id, now).map_or(0, |leader| leader.chunkserver.get()),
-            term: topology.term(id),
-            state: word.to_owned(),
-            reason,
-        }
-    });
-    let condition = condition(state, topology, config, now);
-    let warnings = condition
-        .warnings
-        .into_iter()
-        .map(|warning| pb::Warning { kind: warning.kind.to_owned(), text: warning.text });
-    pb::StatusReply {
-        cluster_id: state.cluster().to_owned(),
-        chunkservers: chunkservers.collect(),
-        copysets: copysets.collect(),
-        volumes: state.volume_count() as u32,
-        version: spline_process::VERSION.to_owned(),
-        writes: condition.writes.name().to_owned(),
-        warnings: warnings.collect(),
-        level: state.level().get(),
-        newest_level: Level::newest().get(),
-    }
 }

@@ -1,4 +1,5 @@
 use super::*;
+use spline_types::ReplicaId;
 
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 const COPYSET: CopysetId = CopysetId::new(1);
@@ -86,4 +87,28 @@ fn the_newest_term_leads() {
     assert_eq!(topology.bytes_of_volume(VolumeId::new(9)), 20);
     topology.report(id(2), heartbeat(false, 5, 0), now);
     assert_eq!(leader(&topology), None);
+}
+
+#[test]
+fn a_copy_makes_progress_by_bytes_sent_or_entries_applied() {
+    let now = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, now);
+    let replica = ReplicaId::new(id(2), 1);
+    let mut moves = |copied, applied, used| {
+        let before = topology.copied(COPYSET);
+        let mut leads = heartbeat(true, 1, 0);
+        let report = &mut leads.replicas[0];
+        (report.members, report.learners, report.copied) =
+            (vec![ReplicaId::new(id(1), 0)], vec![replica], copied);
+        topology.report(id(1), leads, now);
+        let replicas = vec![ReplicaReport { copyset: COPYSET, replica, applied, ..ReplicaReport::default() }];
+        topology.report(id(2), Heartbeat { used, replicas, ..Heartbeat::default() }, now);
+        topology.copied(COPYSET) > before
+    };
+    assert!(!moves(Some(100), 0, 0), "these bytes were for an earlier copy");
+    assert!(moves(Some(200), 0, 0));
+    assert!(!moves(Some(200), 0, 10), "the disk fills for other copysets");
+    assert!(moves(Some(200), 5, 10));
+    assert!(moves(None, 5, 20), "with an older leader there is no better sign");
+    assert!(!moves(None, 5, 20));
 }

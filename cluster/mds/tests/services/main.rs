@@ -1,6 +1,7 @@
 //! The three services over a real loopback socket, against a real raft group and real tables. Chunkservers are played
 //! by heartbeats: what they say is all that the metadata server knows of them.
 
+mod heartbeats;
 mod restarts;
 
 use prometheus_client::encoding::text::encode;

@@ -388,6 +388,21 @@ fn leadership_can_be_handed_over() {
 }
 
 #[test]
+fn a_leader_that_removes_itself_makes_way() {
+    let dirs = dirs(3);
+    let nodes = three(&dirs);
+    let mut all: Vec<&Node> = nodes.iter().collect();
+    let old = all.remove(leader(&all));
+    until("it is removed", || {
+        let (node, removed) = (nodes.iter().find(|node| node.role() == Role::Leader)?, old.id);
+        let group = node.group.clone();
+        node.run(async move { group.change_members(&[], &[removed]).await.ok() })
+    });
+    assert_eq!(write(&all, 1, "one"), 1);
+    until("it may be deleted", || (!old.group.is_in_touch()).then_some(()));
+}
+
+#[test]
 fn a_member_is_replaced_by_an_empty_newcomer() {
     let dirs = dirs(4);
     let mut nodes = three(&dirs);

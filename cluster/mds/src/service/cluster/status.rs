@@ -1,0 +1,62 @@
+//! The answer to `Status`.
+
+use super::raw;
+use crate::cluster::watch::{Left, ServerStatus, Status};
+use crate::health::survey::Health;
+use crate::service::millis;
+use spline_rpc::mds as pb;
+use spline_types::{ChunkserverId, Level};
+
+pub(super) fn reply(status: Status) -> pb::StatusReply {
+    let warnings = status.condition.warnings.into_iter();
+    pb::StatusReply {
+        cluster_id: status.cluster,
+        chunkservers: status.servers.into_iter().map(chunkserver).collect(),
+        copysets: status.copysets.iter().map(copyset).collect(),
+        volumes: status.volumes as u32,
+        version: spline_process::VERSION.to_owned(),
+        writes: status.condition.writes.name().to_owned(),
+        warnings: warnings
+            .map(|warning| pb::Warning { kind: warning.kind.to_owned(), text: warning.text })
+            .collect(),
+        level: status.level.get(),
+        newest_level: Level::newest().get(),
+        rebuild: status.rebuild.map(left),
+    }
+}
+
+fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
+    let ServerStatus { row, state, report, silent_for, share, drain, maintained_for } = server;
+    pb::ChunkserverStatus {
+        id: row.id.get(),
+        address: row.address.unwrap_or_default(),
+        zone: row.zone,
+        state: state.name().to_owned(),
+        last_heartbeat_ms: millis(silent_for),
+        capacity_bytes: report.capacity,
+        used_bytes: report.used,
+        full: report.full,
+        copysets: share.replicas,
+        leaders: share.leads,
+        version: report.version,
+        drain: drain.map(left),
+        maintenance_left_ms: millis(maintained_for),
+        lagging: share.lagging,
+        newest_level: report.newest_level.get(),
+    }
+}
+
+fn copyset(health: &Health) -> pb::CopysetStatus {
+    pb::CopysetStatus {
+        id: health.id.get(),
+        members: raw(&health.members),
+        leader: health.leader.map_or(0, ChunkserverId::get),
+        term: health.term,
+        state: health.state.to_owned(),
+        reason: health.reason(),
+    }
+}
+
+fn left(Left { bytes, time }: Left) -> pb::CopiesLeft {
+    pb::CopiesLeft { bytes, seconds: time.map(|time| time.as_secs()) }
+}
