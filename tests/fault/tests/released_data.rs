@@ -10,6 +10,8 @@
 //! From 849f11a on, volumes have large writes, small writes into them, and discards. In the killed directories, the last of these to the
 //! volume `large` are in no checkpoint: only the logs name their slots.
 //!
+//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0.
+//!
 //! The chunkservers of an archive used loopback addresses that nothing else uses, because later builds connect to them at first.
 
 use anyhow::{Context, ensure};
@@ -24,7 +26,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// A release with each set of formats, oldest first.
-const RELEASES: [&str; 2] = ["8c08398", "849f11a"];
+const RELEASES: [&str; 3] = ["8c08398", "849f11a", "688561f"];
 
 /// Before the interrupted writes, every third of this many blocks was written once with other content.
 const WRITTEN_BEFORE: u64 = 1500;
