@@ -2,7 +2,7 @@
 //! Neither may get an error or lose its connection.
 
 use crate::history::History;
-use crate::spread::{self, SpreadLoad};
+use crate::spread::{self, Spread, SpreadLoad};
 use crate::workload::{self, BLOCKS, RECOVERY_LIMIT, Workload};
 use anyhow::Context;
 use spline_harness::{Cluster, Export, wait_until};
@@ -81,13 +81,22 @@ impl Clients {
     ///
     /// # Errors
     /// The defect that a client has found.
-    pub fn finish(mut self, cluster: &mut Cluster) -> anyhow::Result<()> {
+    pub fn finish(self, cluster: &mut Cluster) -> anyhow::Result<()> {
+        self.close(cluster).map(drop)
+    }
+
+    /// Like [`Clients::finish`], and returns what the second volume contains.
+    ///
+    /// # Errors
+    /// The defect that a client has found.
+    pub fn close(mut self, cluster: &mut Cluster) -> anyhow::Result<Spread> {
         self.go_on()?;
         let mut spread = self.spread.finish()?;
         cluster.gateway.restart()?;
         self.steady.wait_for_progress(PROGRESS).context("after a restart of the gateway")?;
         self.steady.finish()?;
         spread.verify(&self.exports[1])?;
-        self.exports.iter_mut().try_for_each(|export| export.nebd.terminate(RECOVERY_LIMIT).map(drop))
+        self.exports.iter_mut().try_for_each(|export| export.nebd.terminate(RECOVERY_LIMIT).map(drop))?;
+        Ok(spread)
     }
 }

@@ -6,7 +6,7 @@
 //! requests in flight), [`guest`] (the same with virtqueues), [`large`] (large writes and discards), [`tenure`] (until when a gateway may
 //! answer), [`room`] (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica serve all reads),
 //! [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks), [`bays`] (swaps, replaces and fills disks).
-//! [`spread`] (writes that need new segments) → [`clients`] (of a cluster whose servers change).
+//! [`spread`] (writes that need new segments) → [`clients`] (of a cluster whose servers change), [`operator`] (drains and maintains).
 
 pub mod bays;
 pub mod block;
@@ -17,6 +17,7 @@ pub mod failover;
 pub mod guest;
 pub mod history;
 pub mod large;
+pub mod operator;
 pub mod room;
 pub mod schedule;
 pub mod spread;

@@ -40,6 +40,7 @@ pub struct Cluster {
     metrics_addresses: Vec<SocketAddr>,
     hold: Arc<Hold>,
     wire: Arc<Hold>,
+    build: Option<PathBuf>,
     dir: TempDir,
 }
 
@@ -76,7 +77,7 @@ pub struct Shape {
     pub partitioned: bool,
     /// Number of chunkservers, at most three; `None`: three.
     pub chunkservers: Option<usize>,
-    /// Directory with the binaries of another build, with which servers and gateway start.
+    /// Directory with the binaries of another build, with which the first servers, the gateway and all nebds start.
     pub build: Option<PathBuf>,
 }
 
@@ -151,6 +152,7 @@ impl Cluster {
             metrics_addresses,
             hold,
             wire,
+            build: shape.build.clone(),
             dir,
         };
         if let Some(build) = &shape.build {
@@ -400,8 +402,8 @@ impl Cluster {
     pub fn wait_until_told(&self) -> anyhow::Result<()> {
         let begun = Instant::now();
         wait_until("every chunkserver to be told", START_LIMIT, || {
-            let status = self.status()?;
-            let told = |server: &Server| server.number.is_none() || server.heard < begun.elapsed();
+            let (waited, status) = (begun.elapsed(), self.status()?);
+            let told = |server: &Server| server.number.is_none() || server.heard < waited;
             Ok(status.servers.iter().all(told).then_some(()))
         })
     }
@@ -432,7 +434,11 @@ impl Cluster {
     /// # Errors
     /// Why it does not serve.
     pub fn export(&self, volume: &str, read_only: bool) -> anyhow::Result<Export> {
-        Export::start(self.dir(), &self.gateway_socket(), volume, read_only)
+        let mut export = Export::new(self.dir(), "", &self.gateway_socket(), volume, read_only)?;
+        self.build.iter().for_each(|build| export.nebd.install(build));
+        export.nebd.start()?;
+        export.wait_until_serving()?;
+        Ok(export)
     }
 
     /// Kills every process at once, then starts all again.

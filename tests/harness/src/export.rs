@@ -57,7 +57,13 @@ impl Export {
         export.nebd.log()
     }
 
-    fn new(dir: &Path, suffix: &str, gateway: &Path, volume: &str, read_only: bool) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        dir: &Path,
+        suffix: &str,
+        gateway: &Path,
+        volume: &str,
+        read_only: bool,
+    ) -> anyhow::Result<Self> {
         let read = if read_only { "-ro" } else { "" };
         let name = format!("nebd-{}{read}{suffix}", volume.replace(['/', ':'], "_"));
         let socket = dir.join(format!("{name}.sock"));
