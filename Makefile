@@ -7,10 +7,13 @@
 CARGO ?= cargo
 # These tests start real processes.
 PROCESS_TESTS = -p spline-conformance -p spline-fault -p spline-e2e
-# For make soak: rounds of each fault test, the duration of the random schedule of faults, and the number of power cuts.
+# For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
 CUTS ?= 10000
+# For make upgrade: the last released commit, and the directory of its binaries.
+RELEASED ?= 688561f
+RELEASED_DIR ?= $${CARGO_TARGET_DIR:-target}/released/$(RELEASED)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
@@ -33,7 +36,7 @@ CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.
 # Where `make deb` puts the package.
 DEB_DIR ?= $${CARGO_TARGET_DIR:-target}/debian
 
-.PHONY: demo check test bench soak broken fuzz fuzz-tools fmt tools cargo build paths install uninstall deb
+.PHONY: demo check test bench soak released upgrade broken fuzz fuzz-tools fmt tools cargo build paths install uninstall deb
 
 demo: cargo
 	$(CARGO) build --release --locked -p spline -p spline-nebd
@@ -52,10 +55,23 @@ test: cargo tools
 
 # Runs the power cuts and the tests with real processes on optimised binaries, with more rounds and larger images. Random tests
 # print their seed; SPLINE_SEED=... repeats it.
-soak: cargo tools
+soak: cargo tools upgrade
 	$(CARGO) build --release --workspace --bins --locked
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
+
+# Builds the last released commit, unless its binaries are there. Needs the history of git.
+released: cargo
+	@set -e; dir="$(RELEASED_DIR)"; missing=""; \
+	for name in $(BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
+	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
+	mkdir -p "$$dir/source"; git archive "$(RELEASED)" | tar -x -C "$$dir/source"; \
+	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
+	for name in $(BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
+
+# Rehearses the rolling upgrade from the last release to this build, and the way back.
+upgrade: released build
+	"$${CARGO_TARGET_DIR:-target}/release/spline-upgrade" "$(RELEASED_DIR)"
 
 # Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks.
 broken: cargo tools

@@ -1,56 +1,48 @@
 //! A rolling upgrade of the cluster and the way back, while clients verify their data. This build plays the next one, which knows one more
-//! level, and one more version of each format. Optimised builds can not do that.
+//! level, and one more version of each format. Optimised builds can not do that. `tests/upgrade` uses a real older build.
 #![cfg(debug_assertions)]
 
 use anyhow::{Context, ensure};
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::{Cluster, Process, wait_until};
+use spline_fault::clients::Clients;
+use spline_fault::operator::{insist, is_refused, maintain, stop, wait_until_healthy};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::{Cluster, Process, Shape, wait_until};
 use std::fs;
 use std::path::Path;
 
-/// Answers to wait for before and after each restart.
-const PROGRESS: u64 = 100;
+const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
 
 /// Stops a process with SIGTERM and starts it as another build.
 fn restart(process: &mut Process, is_next: bool) -> anyhow::Result<()> {
-    let status = process.terminate(RECOVERY_LIMIT)?;
-    ensure!(status.success(), "{status}\n{}", process.log_tail());
+    stop(process)?;
     process.play_next_build(is_next);
     process.start()
 }
 
-/// Restarts the metadata server, then the chunkservers, one after the other, as `docs/cluster.md` says.
-fn roll_servers(cluster: &mut Cluster, workload: &Workload, is_next: bool) -> anyhow::Result<()> {
-    restart(&mut cluster.mds, is_next)?;
-    cluster.wait_until_led()?;
-    for number in 0..cluster.chunkservers.len() {
-        restart(&mut cluster.chunkservers[number], is_next)?;
-        // The others keep serving meanwhile. Wait until the process takes part again before the next one stops.
-        workload.wait_for_progress(PROGRESS)?;
-        cluster.spline(&["cluster", "status", "--wait", "1min"])?;
+/// Restarts the metadata servers one after the other, the leader last.
+fn roll_metadata(cluster: &mut Cluster, clients: &Clients, is_next: bool) -> anyhow::Result<()> {
+    let leader = cluster.metadata_leader()?;
+    for step in 1..=3 {
+        restart(cluster.metadata_server((leader + step) % 3), is_next)?;
+        cluster.wait_for_metadata_group()?;
+        clients.go_on()?;
     }
     Ok(())
 }
 
-/// Raises the cluster's level.
-fn is_raised(cluster: &Cluster, (from, to): (u64, u64)) -> anyhow::Result<()> {
-    wait_until("the level to be raised", RECOVERY_LIMIT, || {
-        // A metadata server that has just started waits for reports first.
-        let told = cluster.spline(&["cluster", "upgrade"])?;
-        ensure!(told["from"] == from && told["level"] == to, "{told}");
-        Ok(Some(()))
+/// Restarts the chunkservers zone by zone.
+fn roll_chunkservers(cluster: &mut Cluster, clients: &Clients, is_next: bool) -> anyhow::Result<()> {
+    (0..cluster.chunkservers.len()).try_for_each(|at| {
+        cluster.chunkservers[at].play_next_build(is_next);
+        maintain(cluster, &format!("zone=z{}", at + 1), &[at], |_| clients.go_on())
     })
 }
 
-/// Checks that the cluster's level can not be raised yet, and why.
-fn is_not_raised(cluster: &Cluster, why: &str) -> anyhow::Result<()> {
-    wait_until("the level to be refused", RECOVERY_LIMIT, || {
-        let refused = cluster.spline(&["cluster", "upgrade"]).err().context("it was raised")?;
-        let refused = format!("{refused:#}");
-        ensure!(refused.contains(why), "{refused}");
-        Ok(Some(()))
-    })
+/// Raises the cluster's level.
+fn is_raised(cluster: &Cluster, (from, to): (u64, u64)) -> anyhow::Result<()> {
+    let told = insist(cluster, &UPGRADE)?;
+    ensure!(told["from"] == from && told["level"] == to, "{told}");
+    Ok(())
 }
 
 /// Checks that a process of the older build does not start any more, and reports `why`.
@@ -83,37 +75,38 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
     Ok(u32::from_le_bytes(bytes.get(8..12).context("too short")?.try_into()?))
 }
 
-fn rolls_on_and_back() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start()?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
-    workload.wait_for_progress(PROGRESS)?;
-    is_raised(&cluster, (0, 1))?;
-    is_raised(&cluster, (1, 1)).context("this build knows two levels")?;
-    workload.wait_for_progress(PROGRESS)?;
+fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let clients = Clients::start(cluster, 1)?;
+    is_raised(cluster, (0, 2))?;
+    is_raised(cluster, (2, 2)).context("this build knows no further level")?;
 
-    roll_servers(&mut cluster, &workload, true)?;
-    restart(&mut cluster.gateway, true)?;
-    // The older build can still read everything that they have written.
-    roll_servers(&mut cluster, &workload, false)?;
-    restart(&mut cluster.gateway, false)?;
-    workload.wait_for_progress(PROGRESS)?;
+    // The older build can still read everything that the next one has written.
+    for is_next in [true, false] {
+        roll_metadata(cluster, &clients, is_next)?;
+        roll_chunkservers(cluster, &clients, is_next)?;
+        restart(&mut cluster.gateway, is_next)?;
+        clients.go_on()?;
+    }
 
-    restart(&mut cluster.mds, true)?;
-    is_not_raised(&cluster, "chunkservers=1,2,3")?;
-    roll_servers(&mut cluster, &workload, true)?;
-    is_not_raised(&cluster, "disk (gateway gateway)")?;
+    roll_metadata(cluster, &clients, true)?;
+    is_refused(cluster, &UPGRADE, "chunkservers=1,2,3")?;
+    roll_chunkservers(cluster, &clients, true)?;
+    is_refused(cluster, &UPGRADE, "steady-1 (gateway gateway)")?;
     restart(&mut cluster.gateway, true)?;
-    workload.wait_for_progress(PROGRESS)?;
-    is_raised(&cluster, (1, 2))?;
+    clients.go_on()?;
+    let follower = (cluster.metadata_leader()? + 1) % 3;
+    restart(cluster.metadata_server(follower), false)?;
+    cluster.wait_for_metadata_group()?;
+    is_refused(cluster, &UPGRADE, "metadata server")?;
+    restart(cluster.metadata_server(follower), true)?;
+    is_raised(cluster, (2, 3))?;
     cluster.wait_until_told()?;
-    workload.wait_for_progress(PROGRESS)?;
+    clients.go_on()?;
+    cluster.wait_for_metadata_group()?;
 
     is_too_old(&mut cluster.mds, "start the newer binary")?;
-    cluster.wait_until_led()?;
-    is_too_old(&mut cluster.chunkservers[0], "level=2 known=0-1")?;
-    cluster.spline(&["cluster", "status", "--wait", "1min"])?;
+    is_too_old(&mut cluster.chunkservers[0], "level=3 known=0-2")?;
+    wait_until_healthy(cluster)?;
     // It has made checkpoints when it stopped.
     let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;
     ensure!(version == 4, "checkpoints are written in version {version}");
@@ -129,12 +122,11 @@ fn rolls_on_and_back() -> anyhow::Result<()> {
         Ok(Some(()))
     })?;
     restart(&mut cluster.gateway, true)?;
-    workload.wait_for_progress(PROGRESS)?;
-    let mut history = workload.finish()?;
-    verify(&export.socket, "disk", &mut history)
+    clients.finish(cluster)
 }
 
 #[test]
-fn a_cluster_is_upgraded_server_by_server_and_back() {
-    rolls_on_and_back().expect("nothing is lost");
+fn a_cluster_is_upgraded_server_by_server_and_back() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_as(&Shape { metadata_servers: Some(3), ..Shape::default() })?;
+    rolls_on_and_back(&mut cluster).with_context(|| cluster.logs())
 }

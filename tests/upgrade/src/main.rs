@@ -1,0 +1,217 @@
+//! Rehearses the rolling upgrade from the last released build to this one, and the way back, while clients verify their data. In each mixed
+//! state it kills leaders and replaces a disk, so that members change and replicas are copied from one build to the other.
+//!
+//! Called by `make upgrade`, with the directory of the released binaries. It is a program, not a test of cargo, because it can not run
+//! without them. Knows: the harness, the procedure in the docs. Must never know: the libraries of the processes.
+
+use anyhow::{Context, ensure};
+use spline_fault::clients::Clients;
+use spline_fault::disk::check_all_sound;
+use spline_fault::failover::{replace_disk, wait_until_refilled};
+use spline_fault::operator::{insist, is_refused, maintain, pull_disk, retire, stop, wait_until_healthy};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::{Cluster, Process, Shape, Tool, binaries, wait_until};
+use std::path::{Path, PathBuf};
+
+/// The newest level that the released build knows.
+const RELEASED_LEVEL: u64 = 1;
+/// So little log that new replicas need a snapshot.
+const CONFIG: &str = "checkpoint_log = \"256K\"\n";
+/// After so many answers, the logs have lost their beginnings.
+const PURGED_AFTER: u64 = 1500;
+const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
+
+struct Rehearsal<'a> {
+    clients: Clients,
+    cluster: Cluster,
+    /// Directories of the two builds.
+    old: &'a Path,
+    new: &'a Path,
+}
+
+fn main() -> anyhow::Result<()> {
+    let old =
+        PathBuf::from(std::env::args_os().nth(1).context("usage: spline-upgrade DIR, see make upgrade")?);
+    ensure!(old.join("spline-mds").is_file(), "no released build, run make released: dir={}", old.display());
+    let (old, new) = (old.canonicalize()?, binaries::find("spline")?.canonicalize()?);
+    Process::adopt_orphans()?;
+    for level in 0..=RELEASED_LEVEL {
+        println!("a cluster of the released build at level {level}");
+        let shape = Shape {
+            build: Some(old.clone()),
+            copysets: Some(3),
+            chunkserver_config: CONFIG,
+            ..Shape::default()
+        };
+        let cluster = Cluster::start_as(&shape)?;
+        let known = &insist(&cluster, &["cluster", "status"])?["newest_level"];
+        ensure!(
+            *known == RELEASED_LEVEL,
+            "not the released build: dir={} newest_level={known}",
+            old.display()
+        );
+        if level > 0 {
+            insist(&cluster, &UPGRADE)?;
+        }
+        let clients = Clients::start(&cluster, level)?;
+        clients.steady.wait_for_progress(PURGED_AFTER)?;
+        let mut run = Rehearsal { clients, cluster, old: &old, new: new.parent().context("a directory")? };
+        run.there_and_back().and_then(|()| run.for_good(level)).with_context(|| run.cluster.logs())?;
+        run.clients.finish(&mut run.cluster)?;
+        check_all_sound(&mut run.cluster)?;
+    }
+    println!("no client got an error, and all data is there");
+    Ok(())
+}
+
+impl Rehearsal<'_> {
+    fn there_and_back(&mut self) -> anyhow::Result<()> {
+        self.install_mds(self.new)?;
+        self.shake("new metadata server", 1)?;
+        self.install_chunkserver(0, self.new)?;
+        self.shake("one new chunkserver, filled by old ones", 0)?;
+        self.install_chunkserver(1, self.new)?;
+        self.shake("one old chunkserver, filled by new ones", 2)?;
+        self.install_chunkserver(2, self.new)?;
+        self.shake("old gateway", 1)?;
+        self.reload_gateway(self.new)?;
+        self.shake("all new", 0)?;
+        // These would close the way back.
+        is_refused(&self.cluster, &["cluster", "set", "rebuild_after=20m"], "spline cluster upgrade")?;
+        let early = self.cluster.add_metadata_server()?;
+        wait_until("a second metadata server to be refused", RECOVERY_LIMIT, || {
+            Ok(self.cluster.metadata_server(early).log()?.contains("spline cluster upgrade").then_some(()))
+        })?;
+        self.cluster.retire_metadata_server(early)?;
+
+        // Not in the reverse order, which would repeat the states. After a kill, the old build must also read the new one's log.
+        self.cluster.mds.install(self.old);
+        self.shake("back: old metadata server", 2)?;
+        self.install_chunkserver(0, self.old)?;
+        self.shake("back: one old chunkserver, filled by new ones", 0)?;
+        self.install_chunkserver(1, self.old)?;
+        self.shake("back: one new chunkserver, filled by old ones", 2)?;
+        self.install_chunkserver(2, self.old)?;
+        self.reload_gateway(self.old)?;
+        self.shake("back: all old", 1)
+    }
+
+    fn for_good(&mut self, from: u64) -> anyhow::Result<()> {
+        println!("  the level is raised");
+        self.install_mds(self.new)?;
+        for at in 0..3 {
+            is_refused(&self.cluster, &UPGRADE, "chunkservers=")?;
+            self.install_chunkserver(at, self.new)?;
+        }
+        is_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
+        self.reload_gateway(self.new)?;
+        let told = insist(&self.cluster, &UPGRADE)?;
+        ensure!(told["from"] == from && told["level"] == RELEASED_LEVEL + 1, "{told}");
+
+        println!("  the old build is refused");
+        let builds = (self.old, self.new);
+        stop(&mut self.cluster.mds)?;
+        is_too_old(&mut self.cluster.mds, builds, "newer")?;
+        self.cluster.mds.start()?;
+        maintain(&mut self.cluster, "zone=z1", &[0], |cluster| {
+            is_too_old(&mut cluster.chunkservers[0], builds, "newer")
+        })?;
+        let binary = self.old.join("spline-gateway");
+        is_refused(&self.cluster, &["gateway", "upgrade", "--binary", &binary.to_string_lossy()], "too old")?;
+
+        self.cluster.grow_metadata(3)?;
+        self.shake("three metadata servers", 2)?;
+        println!("  the first metadata server and a disk leave");
+        self.cluster.add_metadata_server()?;
+        self.cluster.remove_metadata_member(self.cluster.metadata_id(0)?)?;
+        self.cluster.retire_metadata_server(0)?;
+        self.cluster.wait_for_metadata_group()?;
+        self.cluster.add_chunkserver_in(1, CONFIG)?;
+        let id = self.cluster.chunkserver_id(0)?;
+        retire(&mut self.cluster, 0, id)?;
+        self.settle()
+    }
+
+    fn settle(&self) -> anyhow::Result<()> {
+        self.clients.go_on()?;
+        wait_until_healthy(&self.cluster)
+    }
+
+    fn install_mds(&mut self, build: &Path) -> anyhow::Result<()> {
+        stop(&mut self.cluster.mds)?;
+        self.cluster.mds.install(build);
+        self.cluster.mds.start()?;
+        self.settle()
+    }
+
+    fn install_chunkserver(&mut self, at: usize, build: &Path) -> anyhow::Result<()> {
+        self.cluster.chunkservers[at].install(build);
+        // Without `spline cluster maintain`, which needs a level that the released build does not know.
+        stop(&mut self.cluster.chunkservers[at])?;
+        self.cluster.chunkservers[at].start()?;
+        self.settle()
+    }
+
+    fn reload_gateway(&mut self, build: &Path) -> anyhow::Result<()> {
+        let binary = build.join("spline-gateway");
+        let told = self.cluster.spline(&["gateway", "upgrade", "--binary", &binary.to_string_lossy()])?;
+        self.cluster
+            .gateway
+            .follow(told["pid"].as_u64().context("a process id")?.try_into()?, RECOVERY_LIMIT)?;
+        self.cluster.gateway.install(build);
+        self.settle()
+    }
+
+    /// Kills the first metadata server, the chunkserver that leads most, and the gateway. Then gives chunkserver `emptied` a new disk.
+    fn shake(&mut self, state: &str, emptied: usize) -> anyhow::Result<()> {
+        println!("  {state}");
+        self.cluster.mds.restart()?;
+        self.settle()?;
+        let leader = self.cluster.by_leadership()?[0];
+        self.cluster.chunkservers[leader].kill9()?;
+        self.cluster.gateway.restart()?;
+        self.clients.go_on()?;
+        self.cluster.chunkservers[leader].start()?;
+        self.settle()?;
+
+        let before = self.cluster.chunkserver_id(emptied)?;
+        pull_disk(&mut self.cluster, emptied)?;
+        std::fs::create_dir(self.cluster.data_dir(emptied))?;
+        replace_disk(&mut self.cluster, emptied, before)?;
+        wait_until_refilled(&self.cluster, emptied, before)?;
+        self.settle()?;
+        let pieces = self.cluster.metric(emptied, "spline_raft_snapshot_items_received")?;
+        ensure!(pieces > 0.0, "the new disk got no data by a snapshot");
+        check_all_sound(&mut self.cluster)?;
+        self.old_command_line_works()
+    }
+
+    fn old_command_line_works(&self) -> anyhow::Result<()> {
+        // It does not look for the leader.
+        let at = if self.cluster.metadata_servers().len() > 1 { self.cluster.metadata_leader()? } else { 0 };
+        let spline = |arguments: &[&str]| {
+            Tool::new("env")
+                .args([format!("SPLINE_GATEWAY_ADMIN={}", self.cluster.gateway_admin())])
+                .args([format!("SPLINE_MDS={}", self.cluster.metadata_address(at))])
+                .args([self.old.join("spline")])
+                .args(arguments)
+                .run()
+        };
+        spline(&["cluster", "status", "--wait", "1min"])?;
+        spline(&["volume", "create", "passing", "1G"])?;
+        let listed = spline(&["volume", "ls"])?;
+        ensure!(self.clients.volumes().iter().all(|name| listed.contains(name)), "{listed}");
+        spline(&["volume", "rm", "passing", "--yes"]).map(drop)
+    }
+}
+
+/// Checks that the old build of a stopped process does not start any more, and reports `why`.
+fn is_too_old(process: &mut Process, (old, new): (&Path, &Path), why: &str) -> anyhow::Result<()> {
+    let before = process.log()?.len();
+    process.install(old);
+    process.start()?;
+    let status = process.wait_for_end(RECOVERY_LIMIT)?;
+    ensure!(!status.success() && process.log()?[before..].contains(why), "{status}\n{}", process.log_tail());
+    process.install(new);
+    Ok(())
+}
