@@ -432,6 +432,9 @@ pub enum Mds {
         /// The server's id, as `mds status` shows it
         id: u32,
     },
+    /// Backups, and what follows a restore.
+    #[command(flatten)]
+    Backup(crate::backup::BackupCommand),
 }
 
 /// What to check, and whether to wait for it.

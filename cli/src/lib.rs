@@ -8,6 +8,7 @@
 //! [`shell`] → [`output`].
 
 pub mod args;
+pub mod backup;
 pub mod cluster;
 pub mod confirm;
 pub mod dev;

@@ -3,6 +3,7 @@
 //! Called by the commands. Must not know how results are printed.
 
 pub mod members;
+pub mod recovery;
 
 use crate::args::GATEWAY_ADMIN;
 use crate::gateway::admin::{Admin, GatewayStatus};

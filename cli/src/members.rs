@@ -23,6 +23,7 @@ pub async fn run(command: args::Mds, mds: &[String], output: Output) -> anyhow::
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
         args::Mds::Status => status(&client, output).await,
+        args::Mds::Backup(command) => crate::backup::run(command, &client, output).await,
         args::Mds::Rm { id } => remove(&client, id, output).await,
     }
 }

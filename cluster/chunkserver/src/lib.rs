@@ -6,7 +6,7 @@
 //! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`copysets`] →
 //! [`copyset`] (early refusal, proposals, leased reads, [`mend`], [`successor`]) → [`command`] (the logged
 //! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`identity`],
-//! [`takeover`], [`scrub`], [`config`], [`metrics`].
+//! [`takeover`], [`scrub`], [`witness`], [`config`], [`metrics`].
 
 pub mod annex;
 pub mod command;
@@ -26,6 +26,7 @@ pub mod store;
 pub mod strangers;
 pub mod successor;
 pub mod takeover;
+pub mod witness;
 
 pub use config::Config;
 
@@ -126,6 +127,13 @@ impl Chunkserver {
         tasks.spawn(Arc::new(service).run(listener));
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
         tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
+        let witness = witness::Witness {
+            mds: witness::transport::Mds::new(&mds.leader(), &server.identity, advertise, &config.zone),
+            data_dir: config.data_dir.clone(),
+            copysets: Arc::clone(&copysets),
+            server: Arc::clone(&server),
+        };
+        tasks.spawn(stop.clone().run_until_cancelled_owned(witness.run()));
         let heartbeat = Heartbeat {
             scrub,
             id,

@@ -5,16 +5,21 @@ use crate::fencing::{Turns, Unfinished};
 use crate::meta::{MetaError, OpenOptions, OpenedSession, Renewal};
 use crate::metrics::Metrics;
 use crate::route::Routes;
+use crate::testimony::Testimonies;
 use crate::transport::Transport;
 use crate::volume::VolumeClient;
+use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
-use spline_types::{ChunkserverId, CopysetId, Epoch, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Fault, SegmentIndex, VolumeId, VolumeName};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Sessions that are described to restored metadata at the same time, so that they share its syncs.
+const TESTIMONIES_AT_ONCE: usize = 32;
 
 /// Settings of a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,6 +71,7 @@ struct Shared {
     metrics: Arc<Metrics>,
     unfinished: Unfinished,
     turns: Turns,
+    testimonies: Testimonies,
 }
 
 impl ClusterClient {
@@ -76,7 +82,17 @@ impl ClusterClient {
         let network = Arc::new(Transport::new(&config, metrics.clone()));
         let routes = Arc::new(Routes::default());
         let (unfinished, turns) = (Unfinished::default(), Turns::default());
-        Self { shared: Arc::new(Shared { config, network, routes, metrics, unfinished, turns }) }
+        Self {
+            shared: Arc::new(Shared {
+                config,
+                network,
+                routes,
+                metrics,
+                unfinished,
+                turns,
+                testimonies: Testimonies::default(),
+            }),
+        }
     }
 
     /// The id of the cluster in which this process or the previous one opened sessions. `None` before the first session, and after
@@ -108,12 +124,34 @@ impl ClusterClient {
         Ok(opened)
     }
 
-    /// Renews the leases of a gateway's sessions. The answer names those that are lost.
+    /// Renews the leases of a gateway's sessions. The answer names those that are lost. Describes them if the metadata was restored.
     ///
     /// # Errors
     /// `Refused`, `Unreachable`, `BadReply`.
     pub async fn renew(&self, gateway: &str, sessions: &[(VolumeId, Epoch)]) -> Result<Renewal, MetaError> {
-        self.shared.network.mds.renew(gateway, sessions).await
+        let (mut renewal, history) = self.shared.network.mds.renew(gateway, sessions).await?;
+        renewal.sessions.retain(|renewed| self.testimonies().renewed(renewed, history));
+        stream::iter(sessions.to_vec())
+            .for_each_concurrent(TESTIMONIES_AT_ONCE, |session| self.testify(gateway, session, history))
+            .await;
+        Ok(renewal)
+    }
+
+    /// Describes a session to the metadata of `history`, unless that knows it. After a failure the next renewal tries again.
+    async fn testify(&self, gateway: &str, (volume, epoch): (VolumeId, Epoch), history: u64) {
+        let Some(testimony) = self.testimonies().of((volume, epoch)) else { return };
+        let Some(known) = testimony.owed_to(history) else { return };
+        match self.shared.network.mds.testify(gateway, known).await {
+            Ok(()) => {
+                tracing::info!(%volume, %epoch, "the metadata was restored, and has been told of this session")
+            }
+            // An older build does not want to know.
+            Err(error) if error.fault() == Fault::Unsupported => {}
+            Err(error) => {
+                return tracing::warn!(%volume, %error, "restored metadata can not be told of this session yet");
+            }
+        }
+        testimony.given_to(history);
     }
 
     /// Closes a session, so that another gateway may open the volume at once.
@@ -155,6 +193,10 @@ impl ClusterClient {
 
     pub(crate) fn unfinished(&self) -> &Unfinished {
         &self.shared.unfinished
+    }
+
+    pub(crate) fn testimonies(&self) -> &Testimonies {
+        &self.shared.testimonies
     }
 
     pub(crate) fn turns(&self) -> &Turns {

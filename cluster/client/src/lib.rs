@@ -12,6 +12,7 @@
 //! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends each span until it is answered) →
 //! `route` (which chunkserver) → `attempt` (fence tag) → `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out,
 //! before the first span or in the background. [`meta`] has the types for calls to the metadata server, `metrics` counts.
+//! `testimony` keeps what restored metadata must be told.
 
 pub mod client;
 pub mod fencing;
@@ -22,6 +23,7 @@ mod attempt;
 mod metrics;
 mod retry;
 mod route;
+mod testimony;
 mod transport;
 
 pub use client::{ClientConfig, ClusterClient};

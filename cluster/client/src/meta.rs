@@ -101,6 +101,10 @@ pub struct OpenOptions {
 pub struct OpenedSession {
     /// The volume.
     pub volume: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// The history of the metadata that knows the session. Each restore begins a newer one.
+    pub history: u64,
     /// Its size and block size.
     pub geometry: Geometry,
     /// The session's number.
@@ -124,7 +128,7 @@ pub struct OpenedSession {
 pub struct Renewal {
     /// How long the sessions last from now.
     pub lease: Duration,
-    /// One for each session that was renewed.
+    /// One for each session that was renewed. After a restore of the metadata, some may be missing for a while.
     pub sessions: Vec<RenewedSession>,
 }
 

@@ -11,6 +11,7 @@ use crate::meta::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
 use crate::retry::{Answer, Backoff, Step, judge};
 use crate::route::Routes;
+use crate::testimony::Testimony;
 use crate::transport::{Network, Transport};
 use bytes::Bytes;
 use spline_types::{
@@ -59,6 +60,7 @@ pub struct VolumeClient {
     pub(crate) volume: VolumeId,
     pub(crate) epoch: Epoch,
     pub(crate) places: Arc<Places>,
+    testimony: Arc<Testimony>,
     pub(crate) session: Arc<Session<Transport>>,
 }
 
@@ -88,7 +90,14 @@ impl VolumeClient {
             fence: Fence::default(),
         };
         let (volume, epoch, places) = (opened.volume, opened.epoch, Arc::new(Places::new(opened)));
-        Self { cluster, volume, epoch, places, session: Arc::new(session) }
+        Self {
+            testimony: cluster.testimonies().add(opened),
+            cluster,
+            volume,
+            epoch,
+            places,
+            session: Arc::new(session),
+        }
     }
 
     /// Carries out one span. `payload` is the data of a write, with the length of the range, in any number of parts; otherwise it is
@@ -109,6 +118,7 @@ impl VolumeClient {
         let ask = || self.cluster.allocate_segment(self.volume, self.epoch, index);
         let copysets = self.of_metadata(&format!("allocate segment {index}"), ask).await?;
         self.places.add(index, &copysets);
+        self.testimony.allocated(index, &copysets);
         Ok(copysets)
     }
 

@@ -196,6 +196,8 @@ impl Cluster {
         }
         self.context.topology().report(id, heartbeat, Instant::now());
         self.context.has_reported();
+        // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
+        self.context.ledger.peek(MetaState::require_recovered)?;
         self.learn(&leading).await;
         self.form_copysets().await;
         self.scrubs().report(id, scrub);

@@ -53,9 +53,16 @@ pub enum Command {
         /// Also if gateways may be too old for it that have not closed their volumes.
         force: bool,
     },
-    /// Puts a backup of the state into use. Ids that may have been assigned since it was made are not assigned again. Returns `Done`.
+    /// How older builds put a backup into use: skips the ids that may have been assigned since it was made. Returns `Done`.
     Restore {
         /// Wall clock, milliseconds since 1970. Makes the ids differ if the same backup is restored twice.
+        now_ms: u64,
+    },
+    /// A step that brings restored metadata up to date. Not before version 5. Returns `Done`.
+    Recover {
+        /// The step.
+        step: crate::state::recovery::Step,
+        /// Wall clock, milliseconds since 1970.
         now_ms: u64,
     },
     /// Creates a volume. Returns `Volume`.
@@ -332,6 +339,7 @@ impl Command {
             Self::Found { .. } | Self::FoundAt { .. } => "found",
             Self::Members(_) => "members",
             Self::RaiseLevel { .. } => "raise_level",
+            Self::Recover { .. } => "recover",
             Self::Restore { .. } => "restore",
             Self::CreateVolume { .. } => "create_volume",
             Self::ResizeVolume { .. } => "resize_volume",

@@ -45,6 +45,8 @@ pub struct Context {
     pub config: Config,
     /// The metrics.
     pub metrics: Metrics,
+    /// The census after a restore, and the catalogue.
+    pub recovery: crate::recovery::Recovery,
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
     /// Notified of each report.
@@ -62,7 +64,16 @@ impl Context {
             topology.set_outdated();
         }
         let topology = Mutex::new(topology);
-        Self { ledger, config, metrics, leases, topology, reported: Notify::new(), age }
+        Self {
+            ledger,
+            config,
+            metrics,
+            recovery: Default::default(),
+            leases,
+            topology,
+            reported: Notify::new(),
+            age,
+        }
     }
 
     /// Compares the state with `revision`, which a caller has seen. If that is newer, this server runs on an old copy of the metadata, and

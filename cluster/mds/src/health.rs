@@ -121,7 +121,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 25] = [
+    pub const KINDS: [&'static str; 26] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -135,6 +135,7 @@ impl Warning {
         "differing",
         "one_zone",
         "old_copy",
+        "recovering",
         "other_cluster",
         "refusals",
         "unknown_replicas",
@@ -160,7 +161,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    fn warn(&mut self, writes: Writes, kind: &'static str, text: String) {
+    pub(crate) fn warn(&mut self, writes: Writes, kind: &'static str, text: String) {
         self.writes = self.writes.max(writes);
         self.warnings.push(Warning { kind, text, subject: String::new() });
     }

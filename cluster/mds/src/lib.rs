@@ -7,6 +7,7 @@
 //! [`lease`], [`topology`], [`placement`] and [`scheduler`]) → [`ledger`] → [`command`] → [`machine`] → [`state`] → [`store`]. All of them
 //! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
 //! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
+//! [`restore`] and [`recovery`] bring lost metadata back.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
@@ -27,7 +28,9 @@ pub mod machine;
 pub mod members;
 pub mod metrics;
 pub mod placement;
+pub mod recovery;
 pub mod refusal;
+pub mod restore;
 pub mod scheduler;
 pub mod service;
 pub mod session;
@@ -40,7 +43,6 @@ pub mod volume;
 pub use config::Config;
 
 use anyhow::{Context as _, bail};
-use command::Command;
 use directory::Directory;
 use ledger::Ledger;
 use members::Members;
@@ -50,10 +52,8 @@ use service::Service;
 use spline_process::listening;
 use spline_raft::{Group, RaftHost};
 use spline_rpc::leader::Failure;
-use state::MetaState;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use term::Terms;
@@ -140,35 +140,6 @@ impl Mds {
         Ok(Mds { address, host, group, stop, serving, members, tasks })
     }
 
-    /// Puts a backup of a data directory into use. Ids that may have been assigned since the backup was made are not assigned again, and
-    /// chunkservers accept the restored state. `copy` may be `data_dir` itself; otherwise `data_dir` must be empty.
-    ///
-    /// # Errors
-    /// If `data_dir` contains other files, or the backup can not be read.
-    pub async fn restore(copy: &Path, data_dir: &Path) -> anyhow::Result<()> {
-        let is_copied = copy_dir(copy, data_dir)?;
-        let mut registry = Registry::default();
-        let config = Config { data_dir: data_dir.to_owned(), ..Config::default() };
-        let Directory { host, ledger, .. } =
-            directory::open(&config, config.listen, &Metrics::new(&mut registry), &mut registry).await?;
-        if ledger.peek(MetaState::copyset_count) == 0 {
-            host.shutdown().await;
-            drop((host, ledger));
-            if is_copied {
-                empty(data_dir)?;
-            }
-            bail!(
-                "the copy was made before the cluster could hold data, and would assign ids again that are in use now; take a newer \
-                 one, or begin a new cluster with empty directories: path={}",
-                copy.display()
-            );
-        }
-        let outcome = ledger.propose(Command::Restore { now_ms: context::unix_ms() }).await;
-        host.shutdown().await;
-        outcome?;
-        Ok(())
-    }
-
     /// The address of the gRPC services.
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -202,43 +173,6 @@ impl Mds {
 
         self.host.shutdown().await;
     }
-}
-
-/// Removes the files that [`copy_dir`] has created.
-fn empty(data_dir: &Path) -> anyhow::Result<()> {
-    std::fs::remove_dir_all(data_dir.join("raft"))?;
-    for entry in std::fs::read_dir(data_dir)? {
-        std::fs::remove_file(entry?.path())?;
-    }
-    Ok(())
-}
-
-/// Copies a data directory to an empty place, unless both are the same. Returns whether it copied.
-fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<bool> {
-    let is_data = from.join(TABLES).is_file() && from.join("raft").is_dir();
-    anyhow::ensure!(is_data, "not a copy of a metadata server's data_dir: path={}", from.display());
-    std::fs::create_dir_all(to).with_context(|| format!("path={}", to.display()))?;
-    if from.canonicalize()? == to.canonicalize()? {
-        return Ok(false);
-    }
-    anyhow::ensure!(
-        std::fs::read_dir(to)?.next().is_none(),
-        "data_dir has something already, move it away first: path={}",
-        to.display()
-    );
-    std::fs::create_dir(to.join("raft"))?;
-    for part in [Path::new(""), Path::new("raft")] {
-        for entry in std::fs::read_dir(from.join(part))?.collect::<Result<Vec<_>, _>>()? {
-            if entry.file_type()?.is_file() {
-                let (from, to) = (entry.path(), to.join(part).join(entry.file_name()));
-                std::fs::copy(&from, &to)
-                    .with_context(|| format!("could not copy path={}", from.display()))?;
-                std::fs::File::open(&to)?.sync_all()?;
-            }
-        }
-        std::fs::File::open(to.join(part))?.sync_all()?;
-    }
-    Ok(true)
 }
 
 /// Logs which configured values differ from those of the cluster, and have no effect.

@@ -2,6 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use prometheus_client::registry::Registry;
+use spline_mds::restore::{Source, restore};
 use spline_mds::{Config, Mds, Retired};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
@@ -50,13 +51,16 @@ struct Flags {
 /// Tasks that the program can carry out instead of serving.
 #[derive(Subcommand)]
 enum Deed {
-    /// Restore a backup of data_dir after the newest data was lost. Start the server afterwards. Volumes that were created after the backup
-    /// are lost. In older volumes, data is lost that was written after the backup to areas that had never been written before, once the
-    /// volumes are opened again
-    #[command(after_help = "Example:\n  spline-mds --config /etc/spline/mds.toml restore /backup/mds")]
+    /// Bring lost metadata back, as a group of one server. Start the server afterwards: it asks chunkservers and gateways what has happened
+    /// since the copy was made. Refused while a majority of the old servers answers
+    #[command(after_help = "Example:\n  spline-mds --config /etc/spline/mds.toml restore /backup/today")]
     Restore {
-        /// The backup, made while the server was stopped; may be data_dir itself
-        copy: PathBuf,
+        /// A file from `spline mds backup`, or the data_dir of a stopped server; may be this server's data_dir
+        #[arg(required_unless_present = "from_chunkservers")]
+        copy: Option<PathBuf>,
+        /// Take the catalogue that chunkservers keep. They must know this server's address
+        #[arg(long, conflicts_with = "copy")]
+        from_chunkservers: bool,
     },
 }
 
@@ -92,9 +96,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     };
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
-    if let Some(Deed::Restore { copy }) = &flags.deed {
+    if let Some(Deed::Restore { copy, .. }) = &flags.deed {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        runtime.block_on(Mds::restore(copy, &config.data_dir))?;
+        runtime.block_on(restore(copy.as_deref().map_or(Source::Chunkservers, Source::Path), &config))?;
         println!("restored to {}; start the server now", config.data_dir.display());
         return Ok(());
     }

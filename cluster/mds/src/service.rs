@@ -5,8 +5,10 @@
 //! Must never know: how anything is decided.
 
 mod cluster;
+pub(crate) mod gathering;
 mod members;
 pub mod peers;
+mod recovery;
 mod sessions;
 mod volumes;
 
@@ -67,6 +69,8 @@ impl Service {
             );
         });
         let members = pb::members_server::MembersServer::new(self.clone());
+        let recovery = pb::recovery_server::RecoveryServer::new(self.clone())
+            .max_decoding_message_size(recovery::MESSAGE_BYTES_MAX);
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let cluster =
@@ -75,6 +79,7 @@ impl Service {
         tonic::transport::Server::builder()
             .add_service(Named::new(Guarded::new(members, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(recovery, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(cluster, &callers), id.clone(), refused))
     }

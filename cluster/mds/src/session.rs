@@ -7,6 +7,7 @@
 use crate::allocation::Allocator;
 use crate::command::{Answer, Command};
 use crate::context::{Context, unix_ms};
+use crate::recovery::{self, sessions as restored};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::record::{Gateway, Volume};
 use crate::volume::no_such_volume;
@@ -52,6 +53,8 @@ pub enum Renewed {
     Alive(u64, VolumeName, VolumeLimits),
     /// A newer session exists, the session was closed, or the volume was deleted.
     Lost,
+    /// The metadata was restored, and does not know the volume yet.
+    Unknown,
 }
 
 impl Sessions {
@@ -79,13 +82,24 @@ impl Sessions {
     ) -> Result<Opened, Refusal> {
         check_gateway(gateway)?;
         self.context.may_decide().await?;
+        self.context.ledger.peek(|state| restored::may_open(state, name, known))?;
         for _ in 0..OPEN_ROUNDS {
             let volume = self.context.ledger.read(|state| state.volume_named(name).cloned()).await?;
             let volume = volume.ok_or_else(|| no_such_volume(name))?;
             is_known(&volume, known)?;
-            may_resume(&volume, resumes)?;
-            follows(&volume, newest)?;
+            let (is_old, is_unheard) = self
+                .context
+                .ledger
+                .peek(|state| (state.predates_restore(&volume), restored::is_unheard(state, &volume)));
+            // A restored row lacks the newest session if that never reached a copyset.
+            let is_on_record = |epoch: &Epoch| !is_old || *epoch <= volume.epoch;
+            may_resume(&volume, resumes.filter(is_on_record))?;
+            follows(&volume, newest.filter(is_on_record))?;
             self.may_open(&volume, gateway, force)?;
+            if is_unheard {
+                recovery::recount(&self.context, volume.id).await?;
+                continue;
+            }
             let command = Command::OpenSession {
                 volume: volume.id,
                 epoch: volume.epoch,
@@ -97,7 +111,7 @@ impl Sessions {
                 // The previous session may have been closed since the check, because closing does not change the epoch. Then `given_back`
                 // is false without need, which does no harm.
                 Ok(Answer::Epoch(epoch)) => {
-                    return self.opened(volume.id, epoch, volume.session.is_none()).await;
+                    return self.opened(volume.id, epoch, volume.session.is_none() && !is_old).await;
                 }
                 Ok(answer) => return Err(unexpected(&answer)),
                 Err(refusal) if refusal.kind == RefusalKind::Conflict => {}
@@ -155,6 +169,8 @@ impl Sessions {
         gateway: &Gateway,
         sessions: &[(VolumeId, Epoch)],
     ) -> Result<Vec<Renewed>, Refusal> {
+        let claims = self.context.ledger.peek(|state| restored::claims(state, gateway, sessions));
+        recovery::claim(&self.context, claims).await?;
         let judged = self.context.ledger.read(|state| {
             let judge = |(id, epoch): &(VolumeId, Epoch)| match state.volume(*id) {
                 Some(volume)
@@ -163,6 +179,8 @@ impl Sessions {
                 {
                     Renewed::Alive(volume.size, volume.name.clone(), volume.limits)
                 }
+                Some(volume) if state.may_claim(volume, *epoch) => Renewed::Unknown,
+                None if state.is_recovering() => Renewed::Unknown,
                 _ => Renewed::Lost,
             };
             sessions.iter().map(judge).collect::<Vec<_>>()
@@ -204,6 +222,9 @@ impl Sessions {
         index: SegmentIndex,
     ) -> Result<Vec<CopysetId>, Refusal> {
         self.context.may_decide().await?;
+        self.context
+            .ledger
+            .peek(|state| restored::may_allocate(&self.context.recovery, state, (id, epoch), index))?;
         let now = Instant::now();
         let needed = self.context.config.chunkservers_needed();
         let placed = self.context.ledger.read(|state| match state.segment(id, index) {
@@ -225,7 +246,7 @@ impl Sessions {
 }
 
 /// Checks that the texts from the gateway are short enough to store.
-fn check_gateway(gateway: &Gateway) -> Result<(), Refusal> {
+pub(crate) fn check_gateway(gateway: &Gateway) -> Result<(), Refusal> {
     let place = gateway.place.as_ref().map_or(0, String::len);
     if place > PLACE_BYTES_MAX {
         return Err(Refusal::invalid(format!(

@@ -10,6 +10,7 @@ mod copysets;
 pub mod members;
 pub mod placing;
 pub mod record;
+pub mod recovery;
 pub mod rows;
 mod segment;
 mod volumes;
@@ -48,6 +49,7 @@ pub struct MetaState {
 impl MetaState {
     /// Carries out a command, or refuses it without any change.
     pub fn apply(&mut self, command: &Command) -> Outcome {
+        self.may_apply(command)?;
         match command {
             Command::Found { cluster } => {
                 if self.counters.cluster.is_empty() {
@@ -63,6 +65,7 @@ impl MetaState {
             }
             Command::Members(command) => self.change_members(command),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
+            Command::Recover { step, now_ms } => self.recover(step, *now_ms),
             Command::Restore { now_ms } => {
                 self.restore(*now_ms);
                 Ok(Answer::Done)

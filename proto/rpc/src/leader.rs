@@ -12,7 +12,7 @@ use crate::mds::members_client::MembersClient;
 use book::Book;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
@@ -107,7 +107,7 @@ pub enum Failure {
 pub struct Leader {
     limit: Duration,
     silence: Duration,
-    book: Mutex<Book>,
+    book: Arc<Mutex<Book>>,
     /// Connections by address, and by whether pings watch them.
     channels: Mutex<HashMap<(String, bool), Channel>>,
 }
@@ -115,7 +115,12 @@ pub struct Leader {
 impl Leader {
     /// `addresses` are `host:port`, or paths of sockets. `limit` is the longest wait for one server's answer, and for an election.
     pub fn new(addresses: Vec<String>, limit: Duration) -> Self {
-        Self { limit, silence: SILENCE, book: Mutex::new(Book::new(addresses)), channels: Mutex::default() }
+        Self {
+            limit,
+            silence: SILENCE,
+            book: Arc::new(Mutex::new(Book::new(addresses))),
+            channels: Mutex::default(),
+        }
     }
 
     /// Keeps the addresses that answers list in a file, for a start while no configured server runs.
@@ -129,6 +134,12 @@ impl Leader {
     #[must_use]
     pub fn with_silence(self, silence: Duration) -> Self {
         Self { silence, ..self }
+    }
+
+    /// A client with the same addresses, for large messages. It has connections of its own, and its pings may wait behind a message.
+    #[must_use]
+    pub fn for_bulk(&self, limit: Duration) -> Self {
+        Self { limit, silence: CONNECT_LIMIT, book: Arc::clone(&self.book), channels: Mutex::default() }
     }
 
     /// Makes a call of the leader. `send` makes it on one connection.

@@ -1,81 +1,256 @@
-//! A metadata server that starts on an old copy of its data: it assigns no id twice, and says what to do.
+//! The metadata is lost, and comes back from a backup, a data directory or the chunkservers: guests go on, and no write is lost.
 
 use anyhow::{Context, ensure};
+use serde_json::json;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_harness::cluster::{START_LIMIT, Shape};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::tool::{self, Tool};
-use spline_harness::{Cluster, binaries, cluster::START_LIMIT, wait_until};
-use std::path::Path;
-use std::process::Command;
+use spline_harness::{Cluster, Export, Process, wait_until};
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 /// Answers to wait for after each step.
 const PROGRESS: u64 = 100;
+const CHUNK_BYTES: u64 = 16 << 20;
+
+fn start(shape: Shape) -> anyhow::Result<Cluster> {
+    Cluster::start_as(&Shape { lease: "3s", ..shape })
+}
+
+fn serve(cluster: &Cluster, name: &str, size: &str) -> anyhow::Result<Export> {
+    wait_until("a volume to be created", START_LIMIT, || cluster.create_volume(name, size).map(Some))?;
+    cluster.export(name, false)
+}
+
+/// Writes its number, plus one, to the beginning of each chunk. A segment has 64.
+fn mark(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
+    let mut guest = Connection::open(&export.socket, &export.volume, START_LIMIT)?;
+    for chunk in chunks {
+        guest.succeed(Kind::Write, u64::from(*chunk) * CHUNK_BYTES, 4096, &[chunk + 1; 4096])?;
+    }
+    guest.close()
+}
+
+/// Checks that exactly these chunks are marked.
+fn has_marks(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
+    let (mut guest, mut marked) =
+        (Connection::open(&export.socket, &export.volume, START_LIMIT)?, Vec::new());
+    for chunk in 0..u8::try_from(guest.size() / CHUNK_BYTES)? {
+        if guest.succeed(Kind::Read, u64::from(chunk) * CHUNK_BYTES, 4096, &[])? == [chunk + 1; 4096] {
+            marked.push(chunk);
+        }
+    }
+    ensure!(marked == chunks, "volume={} marked={marked:?} written={chunks:?}", export.volume);
+    guest.close()
+}
+
+/// Creates a volume of 3 GiB, marks chunks, and closes it. Returns its id.
+fn closed(cluster: &Cluster, name: &str, chunks: &[u8]) -> anyhow::Result<u64> {
+    let mut export = serve(cluster, name, "3G")?;
+    mark(&export, chunks)?;
+    export.nebd.terminate(RECOVERY_LIMIT)?;
+    wait_until("the volume to be closed", START_LIMIT, || {
+        let info = cluster.spline(&["volume", "info", name])?;
+        Ok(info["id"].as_u64().filter(|_| info["session"].is_null()))
+    })
+}
+
+fn backup(cluster: &Cluster) -> anyhow::Result<PathBuf> {
+    let file = cluster.dir().join("backup");
+    let told = cluster.spline(&["mds", "backup", &file.to_string_lossy()])?;
+    ensure!(told["bytes"] == fs::metadata(&file)?.len(), "{told}");
+    Ok(file)
+}
+
+fn lose_metadata(cluster: &mut Cluster) -> anyhow::Result<()> {
+    cluster.mds.kill9()?;
+    Ok(fs::remove_dir_all(cluster.metadata_dir(0))?)
+}
+
+fn restore(cluster: &mut Cluster, source: impl AsRef<OsStr>) -> anyhow::Result<()> {
+    tool::run(cluster.mds.command().arg("restore").arg(source))?;
+    cluster.mds.start()
+}
+
+fn is_refused<T>(outcome: anyhow::Result<T>, why: &str) -> anyhow::Result<()> {
+    let refused = format!("{:#}", outcome.err().with_context(|| format!("not refused: {why}"))?);
+    ensure!(refused.contains(why), "{refused}");
+    Ok(())
+}
+
+fn wait_for_warning(cluster: &Cluster, kind: &str, is_shown: bool) -> anyhow::Result<()> {
+    wait_until(kind, RECOVERY_LIMIT, || {
+        let status: serde_json::Value =
+            serde_json::from_slice(&cluster.command(&["cluster", "status"])?.output()?.stdout)?;
+        let warnings = status["warnings"].as_array().context("warnings")?;
+        ensure!(warnings.iter().any(|warning| warning["kind"] == kind) == is_shown, "{warnings:?}");
+        Ok(Some(()))
+    })
+    .with_context(|| cluster.logs())
+}
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     Tool::new("cp").args(["-a".as_ref(), from.as_os_str(), to.as_os_str()]).run().map(drop)
 }
 
-fn gives_nothing_out_twice() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start()?;
-    cluster.create_volume("old", &EXPORT_BYTES.to_string())?;
-    let export = cluster.export("old", false)?;
-    let workload = Workload::start(&export.socket, "old", History::new(BLOCKS), 1);
+#[test]
+fn an_old_copy_of_the_metadata_gives_nothing_out_twice() -> anyhow::Result<()> {
+    let mut cluster = start(Shape::default())?;
+    let export = serve(&cluster, "old", &EXPORT_BYTES.to_string())?;
+    let workload = Workload::start_with(2, &export.socket, "old", History::new(BLOCKS), 1);
     workload.wait_for_progress(PROGRESS)?;
-    let (dir, kept) = (cluster.dir().join("mds"), cluster.dir().join("copy"));
+    let (dir, kept) = (cluster.metadata_dir(0), cluster.dir().join("copy"));
     cluster.mds.terminate(RECOVERY_LIMIT)?;
     copy(&dir, &kept)?;
     cluster.mds.start()?;
-
-    // The copy does not contain this volume.
-    wait_until("a volume to be created", START_LIMIT, || cluster.create_volume("lost", "1G").map(Some))?;
-    let lost = cluster.export("lost", false)?;
-    let mut guest = Connection::open(&lost.socket, "lost", START_LIMIT)?;
-    guest.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
+    let later = serve(&cluster, "later", "1G")?;
+    mark(&later, &[0])?;
     cluster.wait_until_told()?;
 
-    cluster.mds.kill9()?;
-    std::fs::remove_dir_all(&dir)?;
+    lose_metadata(&mut cluster)?;
     copy(&kept, &dir)?;
     cluster.mds.start()?;
-    let refused =
-        wait_until("the old copy to be noticed", START_LIMIT, || match cluster.create_volume("new", "1G") {
-            Ok(()) => anyhow::bail!("a volume was created"),
-            Err(refused) => Ok(Some(format!("{refused:#}")).filter(|refused| refused.contains("old copy"))),
-        })?;
-    ensure!(refused.contains("spline-mds restore"), "{refused}");
-    let status = cluster.command(&["cluster", "status"])?.output()?;
-    ensure!(String::from_utf8(status.stdout)?.contains("\"old_copy\""), "status tells it too");
-    workload.wait_for_progress(PROGRESS).context("guests go on")?;
-    // The copy does not contain this volume's session, and must not report it as lost.
+    wait_for_warning(&cluster, "old_copy", true)?;
+    is_refused(cluster.create_volume("new", "1G"), "spline-mds restore")?;
+    is_refused(backup(&cluster), "old copy")?;
+    // The copy does not contain the later volume's session, and must not report it as lost.
     wait_until("a lease not to be renewed", RECOVERY_LIMIT, || {
-        let log = cluster.gateway.log()?;
-        ensure!(log.contains("leases can not be renewed"), "{}", cluster.gateway.log_tail());
-        Ok(Some(()))
+        Ok(cluster.gateway.log()?.find("leases can not be renewed"))
     })?;
-    guest.succeed(Kind::Write, 0, 4096, &[8; 4096]).context("a guest of a newer volume goes on")?;
-    guest.close()?;
-    drop(lost);
+    mark(&later, &[1])?;
+    is_refused(restore(&mut cluster, &dir), "stop it first")?;
+    is_refused(restore(&mut cluster, &kept), "move it away")?;
 
-    cluster.mds.kill9()?;
-    std::fs::remove_dir_all(&dir)?;
-    let config = cluster.dir().join("mds.toml");
-    let arguments = ["--config".as_ref(), config.as_os_str(), "restore".as_ref(), kept.as_os_str()];
-    tool::run(Command::new(binaries::find("spline-mds")?).args(arguments))?;
-    cluster.mds.start()?;
-    cluster.wait_until_led()?;
-    cluster.create_volume("new", "1G")?;
-    let new = cluster.export("new", false)?;
-    let mut guest = Connection::open(&new.socket, "new", START_LIMIT)?;
-    let read = guest.succeed(Kind::Read, 0, 4096, &[])?;
-    ensure!(read == [0; 4096], "a new volume has the data of one that the copy did not know");
-    guest.close()?;
-    workload.wait_for_progress(PROGRESS).context("guests go on")?;
-    ensure!(workload.reconnected() == 0, "clients were disconnected");
+    lose_metadata(&mut cluster)?;
+    restore(&mut cluster, &kept)?;
+    has_marks(&serve(&cluster, "new", "1G")?, &[])?;
+    has_marks(&later, &[0, 1])?;
+    workload.wait_for_progress(PROGRESS)?;
     workload.finish().map(drop)
 }
 
 #[test]
-fn an_old_copy_of_the_metadata_gives_nothing_out_twice() {
-    gives_nothing_out_twice().expect("volumes are not mixed up");
+fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Result<()> {
+    let mut cluster = start(Shape::default())?;
+    let grown = serve(&cluster, "grown", "2G")?;
+    closed(&cluster, "deleted", &[0])?;
+    let file = backup(&cluster)?;
+
+    cluster.spline(&["volume", "rm", "deleted"])?;
+    let nameless = closed(&cluster, "nameless", &[1, 70])?;
+    cluster.spline(&["volume", "resize", "grown", "3G"])?;
+    cluster.gateway.restart()?;
+    mark(&grown, &[64])?;
+    let later = serve(&cluster, "later", &EXPORT_BYTES.to_string())?;
+    let workload = Workload::start_with(2, &later.socket, "later", History::new(BLOCKS), 1);
+    // All replicas of one chunkserver move to one that the backup does not know.
+    let (old, newcomer) = (cluster.chunkserver_id(0)?.to_string(), cluster.add_chunkserver_in(1, "")?);
+    let newcomer = cluster.chunkserver_id(newcomer)?;
+    cluster.chunkservers[0].kill9()?;
+    wait_until("the disk to be given up", START_LIMIT, || {
+        cluster.spline(&["cluster", "rm", &old, "--lost"]).map(Some)
+    })?;
+    let has_moved = |cluster: &Cluster| {
+        anyhow::Ok(
+            cluster.status()?.members.iter().all(|members| members.len() == 3 && members.contains(&newcomer)),
+        )
+    };
+    wait_until("replicas to move", RECOVERY_LIMIT, || Ok(has_moved(&cluster)?.then_some(())))?;
+
+    lose_metadata(&mut cluster)?;
+    let cut = cluster.dir().join("cut");
+    fs::write(&cut, &fs::read(&file)?[..100])?;
+    is_refused(restore(&mut cluster, &cut), "damaged or incomplete")?;
+    restore(&mut cluster, &file)?;
+    wait_until("the gateway to tell", START_LIMIT, || {
+        cluster.spline(&["volume", "info", "later"]).map(Some)
+    })?;
+    cluster.mds.restart()?;
+    mark(&grown, &[128])?;
+    wait_for_warning(&cluster, "recovering", false)?;
+    ensure!(has_moved(&cluster)?, "{:?}", cluster.status()?);
+    is_refused(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
+    // Only the gateway knew where these belong. Its next process has only what the metadata server has.
+    mark(&grown, &[65, 66])?;
+    cluster.gateway.restart()?;
+    has_marks(&grown, &[64, 65, 66, 128])?;
+    has_marks(&cluster.export(&format!("found-{nameless}"), false)?, &[1, 70])?;
+    workload.wait_for_progress(PROGRESS)?;
+    workload.finish().map(drop)
+}
+
+#[test]
+fn a_survivor_is_restored_in_place_once_the_majority_is_gone() -> anyhow::Result<()> {
+    let mut cluster = start(Shape { metadata_servers: Some(3), ..Shape::default() })?;
+    let (dir, disk) = (cluster.metadata_dir(0), serve(&cluster, "disk", "2G")?);
+    cluster.mds.terminate(RECOVERY_LIMIT)?;
+    is_refused(restore(&mut cluster, &dir), "still answer")?;
+    mark(&disk, &[64])?;
+    cluster.retire_metadata_server(1)?;
+    cluster.retire_metadata_server(2)?;
+    restore(&mut cluster, &dir)?;
+    wait_for_warning(&cluster, "recovering", false)?;
+    cluster.grow_metadata(3)?;
+    // The new servers have all that was restored, although it never was in the log.
+    cluster.retire_metadata_server(0)?;
+    cluster.gateway.restart()?;
+    has_marks(&disk, &[64])
+}
+
+#[test]
+fn chunkservers_bring_everything_back_also_what_a_cut_off_gateway_writes() -> anyhow::Result<()> {
+    let mut cluster = start(Shape { wired: true, ..Shape::default() })?;
+    let open = serve(&cluster, "open", "2G")?;
+    mark(&open, &[64])?;
+    closed(&cluster, "shelved", &[2, 63, 100])?;
+    wait_until("three catalogues", RECOVERY_LIMIT, || {
+        for at in 0..3 {
+            ensure!(
+                String::from_utf8_lossy(&fs::read(cluster.data_dir(at).join("catalogue"))?)
+                    .contains("shelved")
+            );
+        }
+        Ok(Some(()))
+    })?;
+    cluster.wire().cut();
+    lose_metadata(&mut cluster)?;
+    restore(&mut cluster, "--from-chunkservers")?;
+    wait_for_warning(&cluster, "recovering", false)?;
+    mark(&open, &[65, 66])?;
+    cluster.gateway.kill9()?;
+    cluster.wire().mend();
+    cluster.gateway.start()?;
+    has_marks(&open, &[64, 65, 66])?;
+    ensure!(cluster.spline(&["volume", "info", "shelved"])?["size_bytes"] == 3u64 << 30);
+    has_marks(&cluster.export("shelved", false)?, &[2, 63, 100])
+}
+
+#[test]
+fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Result<()> {
+    let mut cluster = start(Shape::default())?;
+    let file = backup(&cluster)?;
+    is_refused(cluster.spline(&["mds", "accept-loss", "--yes"]), "no loss to accept")?;
+    let found = format!("found-{}", closed(&cluster, "disk", &[0, 1, 65])?);
+    // The last replica must have applied all writes.
+    cluster.spline(&["cluster", "scrub"])?;
+    lose_metadata(&mut cluster)?;
+    cluster.chunkservers[..2].iter_mut().try_for_each(Process::kill9)?;
+    restore(&mut cluster, &file)?;
+    wait_until("the loss to be named", RECOVERY_LIMIT, || {
+        let asked = cluster.command(&["mds", "accept-loss"])?.output()?;
+        let loss: serde_json::Value = serde_json::from_slice(&asked.stdout)?;
+        ensure!(!asked.status.success() && loss["hurt"] == json!([found]), "{loss}");
+        Ok(Some(()))
+    })?;
+    wait_for_warning(&cluster, "recovering", true)?;
+    is_refused(cluster.create_volume("new", "1G"), "was restored")?;
+    ensure!(cluster.spline(&["mds", "accept-loss", "--yes"])?["accepted"] == true);
+    wait_for_warning(&cluster, "recovering", false)?;
+    cluster.create_volume("new", "1G")?;
+    // The disks were not lost after all, and the last replica has told where the chunks are.
+    cluster.chunkservers[..2].iter_mut().try_for_each(Process::start)?;
+    has_marks(&cluster.export(&found, false)?, &[0, 1, 65])
 }

@@ -28,6 +28,7 @@ const GENERATED_TYPES: &[&str] = &[
     "/service/",
     "cluster/client/src/transport",
     "cluster/chunkserver/src/heartbeat/transport.rs",
+    "cluster/chunkserver/src/witness/transport.rs",
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",
     "cluster/mds/tests/",

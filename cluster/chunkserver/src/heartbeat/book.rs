@@ -73,7 +73,7 @@ struct KeptLevel {
 
 /// Returns the address book for raft. Host names are looked up. A name that can not be resolved is left out and
 /// logged.
-pub(super) fn resolve(book: &[Place]) -> HashMap<HostId, Address> {
+pub(crate) fn resolve(book: &[Place]) -> HashMap<HostId, Address> {
     let mut addresses = HashMap::new();
     for Place { id, address, store } in book {
         match address.to_socket_addrs().ok().and_then(|mut found| found.next()) {

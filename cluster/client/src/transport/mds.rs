@@ -109,11 +109,12 @@ impl Mds {
         Ok(opened)
     }
 
+    /// Also returns the history of the metadata.
     pub(crate) async fn renew(
         &self,
         gateway: &str,
         asked: &[(VolumeId, Epoch)],
-    ) -> Result<Renewal, MetaError> {
+    ) -> Result<(Renewal, u64), MetaError> {
         let refs = asked.iter().map(|&(volume, epoch)| session_ref(volume, epoch)).collect();
         let (history, revision) = self.seen.newest(self.home.id().as_ref());
         let (gateway, place) = (gateway.into(), self.place.text());
@@ -140,7 +141,38 @@ impl Mds {
                 },
             },
         });
-        Ok(Renewal { lease: Duration::from_millis(reply.lease_ms), sessions: sessions.collect() })
+        Ok((
+            Renewal { lease: Duration::from_millis(reply.lease_ms), sessions: sessions.collect() },
+            reply.history,
+        ))
+    }
+
+    pub(crate) async fn testify(&self, gateway: &str, session: OpenedSession) -> Result<(), MetaError> {
+        let segment = |(index, copysets): (SegmentIndex, Arc<[CopysetId]>)| pb::Segment {
+            index: index.get(),
+            copysets: copysets.iter().map(|id| id.get()).collect(),
+        };
+        let request = pb::TestifyRequest {
+            volume: Some(pb::Volume {
+                id: session.volume.get(),
+                name: session.name,
+                size_bytes: session.geometry.size,
+                block_size: session.geometry.block_size.bytes(),
+                on_unavailable: session.on_unavailable.to_string(),
+                limits: session.limits.to_string(),
+                ..Default::default()
+            }),
+            epoch: session.epoch.get(),
+            run_since: session.run_since.get(),
+            segments: session.segments.into_iter().map(segment).collect(),
+            gateway: gateway.into(),
+            place: self.place.text(),
+            newest_level: Level::newest().get(),
+        };
+        let send = |channel, request| async move {
+            pb::recovery_client::RecoveryClient::new(channel).testify(request).await
+        };
+        self.ask("testify", request, send).await.map(drop)
     }
 
     pub(crate) async fn close(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
@@ -284,6 +316,8 @@ fn opened(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
     let segments: Result<HashMap<_, _>, String> = reply.segments.into_iter().map(segment).collect();
     Ok(OpenedSession {
         volume: VolumeId::new(volume.id),
+        name: volume.name,
+        history: reply.history,
         geometry: Geometry { size: volume.size_bytes, block_size },
         epoch: Epoch::new(reply.epoch),
         run_since: Epoch::new(reply.run_since),

@@ -321,6 +321,8 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let config = crate::ClientConfig { mds: Vec::new(), ..crate::ClientConfig::default() };
     let cluster = ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
     let volume = cluster.session(&OpenedSession {
+        name: "disk".to_owned(),
+        history: 0,
         volume: VolumeId::new(1),
         geometry: spline_types::Geometry { size: 1 << 30, block_size: spline_types::BlockSize::B512 },
         epoch: Epoch::new(4),

@@ -37,7 +37,9 @@ impl Cluster {
             .context
             .ledger
             .peek(|state| View::of(state, &self.context.topology(), self.transfers_in_flight(), now));
-        if self.context.is_newest().is_err() {
+        if self.context.is_newest().is_err()
+            || self.context.ledger.peek(crate::state::MetaState::is_recovering)
+        {
             return;
         }
         let config = &self.context.config;

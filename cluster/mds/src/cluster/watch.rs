@@ -167,7 +167,7 @@ impl Cluster {
         if let Some(text) = self.context.ledger.servers_warning() {
             condition.warn_of_metadata(text);
         }
-        condition
+        self.context.recovery.amend(scene.state, condition)
     }
 
     fn watched(&self) -> MutexGuard<'_, Watch> {

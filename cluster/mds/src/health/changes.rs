@@ -49,6 +49,7 @@ fn remedied(kind: &str) -> &str {
         "differing" => "no replicas are known to differ any more",
         "one_zone" => "the replicas of every copyset are in different zones",
         "old_copy" => "this metadata server runs on its newest data",
+        "recovering" => "the restored metadata waits for nobody any more",
         "other_cluster" => "no process of another cluster calls this metadata server",
         "refusals" => "no chunkserver refuses connections any more",
         "unknown_replicas" => "this metadata server knows the copysets of all replicas",

@@ -103,7 +103,13 @@ impl pb::cluster_server::Cluster for Service {
             let now = Instant::now();
             term.context
                 .ledger
-                .read(|state| routes_reply(state, &term.context.topology(), &asked.copysets, now))
+                .read(|state| {
+                    super::recovery::confirmed(
+                        &term.context,
+                        state,
+                        routes_reply(state, &term.context.topology(), &asked.copysets, now),
+                    )
+                })
                 .await
         })
         .await

@@ -63,14 +63,15 @@ impl pb::sessions_server::Sessions for Service {
                 .collect();
             let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::FIRST };
             let judged = term.sessions.renew(&gateway, &sessions).await?;
-            let renewed = sessions.iter().zip(judged).map(|((id, epoch), renewed)| {
+            let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
                 let of = pb::RenewedSession { volume_id: id.get(), epoch: epoch.get(), ..Default::default() };
                 match renewed {
                     Renewed::Alive(size_bytes, name, limits) => {
                         let (name, limits) = (name.as_str().to_owned(), limits.to_string());
-                        pb::RenewedSession { size_bytes, name, limits, ..of }
+                        Some(pb::RenewedSession { size_bytes, name, limits, ..of })
                     }
-                    Renewed::Lost => pb::RenewedSession { lost: true, ..of },
+                    Renewed::Lost => Some(pb::RenewedSession { lost: true, ..of }),
+                    Renewed::Unknown => None,
                 }
             });
             let lease_ms = millis(term.context.config.lease);

@@ -39,6 +39,9 @@ pub struct Counters {
     /// New sessions get higher epochs than this. Other volumes may have had any lower epoch between the backup and its restore.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch_floor: u64,
+    /// The last restore. Not before format 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<super::recovery::Restored>,
     /// New copysets get higher ids than this, for the same reason. 0 before format 5.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub copyset_floor: u32,
@@ -88,6 +91,9 @@ pub struct Volume {
     /// The run of the newest session, open or closed; `None` before the first one.
     #[serde(default)]
     pub run: Option<Run>,
+    /// Who may have written since the backup that was restored. Not before format 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<super::recovery::Writer>,
 }
 
 impl Volume {

@@ -48,6 +48,7 @@ impl MetaState {
                 epoch: Epoch::new(epoch),
                 session: None,
                 run: None,
+                writer: None,
             },
         );
         self.changed.extend([Key::Counters, Key::Volume(id)]);

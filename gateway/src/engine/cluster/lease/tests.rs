@@ -11,6 +11,8 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
     let client =
         ClusterClient::new(ClientConfig::default(), &mut prometheus_client::registry::Registry::default());
     let opened = OpenedSession {
+        name: "disk".to_owned(),
+        history: 0,
         volume: ID,
         geometry: Geometry { size: SIZE, block_size: BlockSize::B4096 },
         epoch: Epoch::new(epoch),

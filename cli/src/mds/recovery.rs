@@ -1,0 +1,60 @@
+//! The calls of `spline mds backup` and `spline mds accept-loss`.
+
+use super::MdsClient;
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::recovery_client::RecoveryClient;
+use std::time::Duration;
+
+/// Longest wait for the next megabyte of a backup.
+const PIECE_LIMIT: Duration = Duration::from_secs(30);
+/// Largest answer: the longest names of 100,000 volumes, twice.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// What it costs to end a recovery without those who do not answer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Loss {
+    /// Whether it has been ended.
+    pub accepted: bool,
+    /// Copysets whose leaders have not answered.
+    pub copysets: Vec<u32>,
+    /// Silent chunkservers, if they may hold copysets that nobody else knows.
+    pub chunkservers: Vec<u32>,
+    /// Volumes with chunks in these copysets.
+    pub hurt: Vec<String>,
+    /// Volumes that may have chunks there of which nothing is known.
+    pub at_risk: Vec<String>,
+}
+
+impl MdsClient {
+    /// All metadata of one moment.
+    pub async fn backup(&self) -> anyhow::Result<Vec<u8>> {
+        const BROKEN: &str = "the backup has broken off, try again";
+        // As a change, so that the metadata of another cluster does not replace a good backup.
+        let asked = self.change(pb::BackupRequest {}, |channel, request| async move {
+            RecoveryClient::new(channel).backup(request).await
+        });
+        let (mut pieces, mut bytes, mut total) = (asked.await?, Vec::new(), None);
+        while let Some(piece) =
+            tokio::time::timeout(PIECE_LIMIT, pieces.message()).await.context(BROKEN)?.context(BROKEN)?
+        {
+            bytes.extend(piece.data);
+            total = Some(piece.total_bytes);
+        }
+        ensure!(total == Some(bytes.len() as u64), "{BROKEN}: bytes={}", bytes.len());
+        Ok(bytes)
+    }
+
+    /// Tells the loss, and accepts it if `confirmed`.
+    pub async fn accept_loss(&self, confirmed: bool) -> anyhow::Result<Loss> {
+        let asked = self.change(pb::AcceptLossRequest { confirmed }, |channel, request| async move {
+            RecoveryClient::new(channel)
+                .max_decoding_message_size(ANSWER_BYTES_MAX)
+                .accept_loss(request)
+                .await
+        });
+        let pb::AcceptLossReply { copysets, chunkservers, hurt, at_risk } = asked.await?;
+        Ok(Loss { accepted: confirmed, copysets, chunkservers, hurt, at_risk })
+    }
+}

@@ -1,0 +1,68 @@
+//! Remembers what the metadata server has told about each open session, to tell it back after the metadata was restored from a backup.
+//! Nobody else knows where the unwritten chunks of newer segments belong.
+//!
+//! Called by `client` and `volume`. Must never know: generated types.
+
+use crate::meta::{OpenedSession, RenewedSession, SessionState};
+use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+/// What is known about one session now. It lives as long as the session's data path.
+#[derive(Debug)]
+pub(crate) struct Testimony(Mutex<OpenedSession>);
+
+/// The testimonies of all sessions.
+#[derive(Debug, Default)]
+pub(crate) struct Testimonies(Mutex<HashMap<(VolumeId, Epoch), Weak<Testimony>>>);
+
+// Each change is one assignment, so a poisoned lock is usable.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Testimonies {
+    pub(crate) fn add(&self, opened: &OpenedSession) -> Arc<Testimony> {
+        let (testimony, mut all) = (Arc::new(Testimony(Mutex::new(opened.clone()))), lock(&self.0));
+        all.retain(|_, testimony| testimony.strong_count() > 0);
+        all.insert((opened.volume, opened.epoch), Arc::downgrade(&testimony));
+        testimony
+    }
+
+    pub(crate) fn of(&self, session: (VolumeId, Epoch)) -> Option<Arc<Testimony>> {
+        lock(&self.0).get(&session)?.upgrade()
+    }
+
+    /// Notes the result of a renewal in `history`. Returns false if it must be ignored, because its size and name come from a backup.
+    pub(crate) fn renewed(&self, renewed: &RenewedSession, history: u64) -> bool {
+        let (Some(testimony), SessionState::Alive { size, name, limits }) =
+            (self.of((renewed.volume, renewed.epoch)), &renewed.state)
+        else {
+            return true;
+        };
+        let mut known = lock(&testimony.0);
+        if known.history >= history {
+            known.geometry.size = known.geometry.size.max(*size);
+            known.name.clone_from(name);
+            known.limits = *limits;
+        }
+        known.history >= history
+    }
+}
+
+impl Testimony {
+    pub(crate) fn allocated(&self, index: SegmentIndex, copysets: &Arc<[CopysetId]>) {
+        lock(&self.0).segments.insert(index, Arc::clone(copysets));
+    }
+
+    /// The session, if the metadata of `history` has not been told about it.
+    pub(crate) fn owed_to(&self, history: u64) -> Option<OpenedSession> {
+        let known = lock(&self.0);
+        (known.history < history).then(|| known.clone())
+    }
+
+    pub(crate) fn given_to(&self, history: u64) {
+        let mut known = lock(&self.0);
+        known.history = known.history.max(history);
+    }
+}

@@ -1,0 +1,181 @@
+//! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a restored server is told.
+
+use super::{Service, name};
+use crate::cluster::orders::Place;
+use crate::context::Context;
+use crate::ledger::Revision;
+use crate::recovery::census::{Holdings, Inventory};
+use crate::recovery::{self, catalogue};
+use crate::refusal::Refusal;
+use crate::session::check_gateway;
+use crate::state::MetaState;
+use crate::state::record::{Gateway, Segment};
+use crate::state::recovery::{Claim, Group, Testimony};
+use crate::volume::check_size;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use spline_rpc::mds as pb;
+use spline_types::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX};
+use spline_types::{BlockSize, ChunkserverId, CopysetId, Epoch, Level, ReplicaId, VolumeId};
+use tonic::{Request, Response, Status};
+
+/// Most bytes of a request: the catalogue of 100,000 open volumes with the longest names.
+pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// Bytes of a piece of a backup, below gRPC's usual limit.
+const PIECE_BYTES: usize = 1 << 20;
+
+pub(super) type Pieces = BoxStream<'static, Result<pb::BackupPiece, Status>>;
+
+#[tonic::async_trait]
+impl pb::recovery_server::Recovery for Service {
+    type BackupStream = Pieces;
+
+    async fn backup(&self, _: Request<pb::BackupRequest>) -> Result<Response<Pieces>, Status> {
+        let term = self.term().await?;
+        self.serve("recovery.backup", async {
+            let all = catalogue::backup(&term.context).await?;
+            let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
+                data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
+                total_bytes: all.len() as u64,
+            });
+            Ok(stream::iter(pieces.map(Ok)).boxed())
+        })
+        .await
+    }
+
+    async fn accept_loss(
+        &self,
+        request: Request<pb::AcceptLossRequest>,
+    ) -> Result<Response<pb::AcceptLossReply>, Status> {
+        let term = self.term().await?;
+        self.serve("recovery.accept_loss", async {
+            let loss = recovery::accept_loss(&term.context, request.into_inner().confirmed).await?;
+            Ok(pb::AcceptLossReply {
+                copysets: loss.missing.copysets.iter().map(|id| id.get()).collect(),
+                chunkservers: loss.missing.servers.iter().map(|id| id.get()).collect(),
+                hurt: loss.hurt.iter().map(ToString::to_string).collect(),
+                at_risk: loss.at_risk.iter().map(ToString::to_string).collect(),
+            })
+        })
+        .await
+    }
+
+    async fn attend(&self, request: Request<pb::AttendRequest>) -> Result<Response<pb::AttendReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("recovery.attend", async {
+            let from = place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
+            let kept = asked.catalogue.unwrap_or_default();
+            let newer = catalogue::newer(
+                &term.context,
+                from.id,
+                Revision { history: kept.history, index: kept.revision },
+            )
+            .await?;
+            let replica = |held: pb::HeldReplica| {
+                (CopysetId::new(held.copyset), ReplicaId::from_raw(held.replica), !held.blank)
+            };
+            let holdings = Holdings {
+                from,
+                zone: asked.zone.trim().to_owned(),
+                book: asked.book.into_iter().map(place).collect(),
+                replicas: asked.replicas.into_iter().map(replica).collect(),
+                inventories: asked.inventories.into_iter().map(inventory).collect(),
+            };
+            let question = recovery::attend(&term.context, asked.census, holdings).await?;
+            let address = |Place { id, address, store_uuid }| pb::ChunkserverAddress {
+                id: id.get(),
+                address,
+                store_uuid,
+            };
+            Ok(pb::AttendReply {
+                catalogue: newer.map(|newer| pb::Catalogue {
+                    history: newer.revision.history,
+                    revision: newer.revision.index,
+                    data: newer.data,
+                }),
+                send_catalogue: false,
+                census: question.census,
+                copysets: question.copysets.iter().map(|id| id.get()).collect(),
+                volumes: question.volumes.iter().map(|id| id.get()).collect(),
+                book: question.book.into_iter().map(address).collect(),
+            })
+        })
+        .await
+    }
+
+    async fn testify(
+        &self,
+        request: Request<pb::TestifyRequest>,
+    ) -> Result<Response<pb::TestifyReply>, Status> {
+        let term = self.term().await?;
+        self.serve("recovery.testify", async {
+            recovery::claim(&term.context, vec![claim(request.into_inner())?]).await?;
+            Ok(pb::TestifyReply {})
+        })
+        .await
+    }
+}
+
+/// Leaves out routes and addresses that only the backup knows: those that a gateway has are newer.
+pub(super) fn confirmed(context: &Context, state: &MetaState, mut reply: pb::RoutesReply) -> pb::RoutesReply {
+    context.recovery.meanwhile(state, |census| {
+        reply.routes.retain(|route| census.has_answered(CopysetId::new(route.copyset)));
+        reply.chunkservers.retain(|server| census.heard().contains_key(&ChunkserverId::new(server.id)));
+    });
+    reply
+}
+
+fn place(pb::ChunkserverAddress { id, address, store_uuid }: pb::ChunkserverAddress) -> Place {
+    Place { id: ChunkserverId::new(id), address, store_uuid }
+}
+
+fn is_segment(index: u32) -> bool {
+    u64::from(index) < VOLUME_BYTES_MAX / SEGMENT_BYTES
+}
+
+fn inventory(told: pb::Inventory) -> Inventory {
+    let members = told.members.into_iter().map(ReplicaId::from_raw).collect();
+    let volume = |stored: pb::StoredVolume| {
+        let chunks = stored.chunks.into_iter().filter(|(index, _)| is_segment(*index));
+        (VolumeId::new(stored.id), Epoch::new(stored.epoch), chunks.collect())
+    };
+    Inventory {
+        group: Group { copyset: CopysetId::new(told.copyset), term: told.term, index: told.index, members },
+        is_complete: told.complete,
+        volumes: told.volumes.into_iter().map(volume).collect(),
+        deleted: told.deleted.into_iter().map(VolumeId::new).collect(),
+    }
+}
+
+fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
+    let volume = asked.volume.unwrap_or_default();
+    let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::new(asked.newest_level) };
+    check_gateway(&gateway)?;
+    let block_size = BlockSize::from_bytes(volume.block_size).ok_or_else(|| {
+        Refusal::invalid(format!("block size must be 512 or 4096: block_size={}", volume.block_size))
+    })?;
+    check_size(volume.size_bytes, block_size)?;
+    let turns = |pb::Segment { index, copysets }| {
+        let all: Vec<_> = copysets.into_iter().map(CopysetId::new).collect();
+        let segment = Segment::new(&all).filter(|_| is_segment(index));
+        let segment = segment.ok_or_else(|| {
+            Refusal::invalid(format!("not a segment: index={index} copysets={}", all.len()))
+        })?;
+        Ok((index, segment.turns().iter().map(|id| id.get()).collect()))
+    };
+    let testimony = Testimony {
+        name: name(&volume.name)?,
+        size: volume.size_bytes,
+        block_size,
+        on_unavailable: volume.on_unavailable.parse().map_err(Refusal::invalid)?,
+        limits: volume.limits.parse().map_err(Refusal::invalid)?,
+        run_since: Epoch::new(asked.run_since),
+        segments: asked.segments.into_iter().map(turns).collect::<Result<_, Refusal>>()?,
+    };
+    Ok(Claim {
+        volume: VolumeId::new(volume.id),
+        epoch: Epoch::new(asked.epoch),
+        gateway,
+        testimony: Some(testimony),
+    })
+}

@@ -1,0 +1,340 @@
+//! Brings restored rows up to date with what chunkservers and gateways know.
+//!
+//! A segment never moves, so everything that anybody knows about it can be merged, in any order. Copysets know the chunks with data.
+//! The gateway of the newest session also knows where the others belong; without it they may go anywhere.
+
+mod step;
+
+use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
+use super::rows::Key;
+use super::{MetaState, RESTORE_GAP};
+use crate::command::{Answer, Command, Outcome};
+use crate::placement::SEGMENT_COPYSETS;
+use crate::refusal::Refusal;
+use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
+use spline_types::{
+    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,
+    VolumeName,
+};
+pub use step::{Claim, Found, Group, Restored, Step, Testimony, Writer};
+
+impl MetaState {
+    /// Turns a backup into the first state of a new history. It has a log of its own, so this is no command.
+    pub fn begin_recovery(&mut self, now_ms: u64) {
+        let unfinished = self.counters.restored.take().filter(|restored| restored.recovering);
+        let last_volume = unfinished.map_or(self.counters.last_volume, |restored| restored.last_volume);
+        self.counters.restored = Some(Restored { recovering: true, last_volume, ..Restored::default() });
+        self.counters.founded_at = self.counters.founded_at.max(Level::MANAGED);
+        for volume in self.volumes.values_mut() {
+            let is_unheard =
+                volume.writer == Some(Writer::Unheard) && volume.epoch.get() <= self.counters.epoch_floor;
+            volume.writer = (is_unheard || volume.session.is_some()).then_some(Writer::Unheard);
+        }
+        self.restore(now_ms);
+        // The log starts anew, so two restores of one backup must differ in their history, even within a minute.
+        self.counters.history = self.counters.history.max(now_ms);
+        for copyset in self.copysets.values_mut() {
+            (copyset.replacing, copyset.changing) = (None, None);
+        }
+        for server in self.chunkservers.values_mut() {
+            (server.draining, server.full, server.silent_since_ms) = (false, false, 0);
+        }
+        self.index_places();
+    }
+
+    /// The last restore.
+    pub fn restored(&self) -> Option<&Restored> {
+        self.counters.restored.as_ref()
+    }
+
+    /// Whether the rows may be out of date, because they come from a backup.
+    pub fn is_recovering(&self) -> bool {
+        self.restored().is_some_and(|restored| restored.recovering)
+    }
+
+    /// Refuses while the rows may be out of date.
+    ///
+    /// # Errors
+    /// `Unavailable`, so that guests wait.
+    pub fn require_recovered(&self) -> Result<(), Refusal> {
+        match self.is_recovering() {
+            false => Ok(()),
+            true => Err(Refusal::unavailable(
+                "the metadata was restored and is being brought up to date, try again; spline cluster status tells what it waits for",
+            )),
+        }
+    }
+
+    /// Whether a volume was not opened since the last restore.
+    pub fn predates_restore(&self, volume: &Volume) -> bool {
+        self.restored()
+            .is_some_and(|restored| restored.recovering || volume.epoch.get() <= self.counters.epoch_floor)
+    }
+
+    /// Whether a renewal of this session tells something new.
+    pub fn may_claim(&self, volume: &Volume, epoch: Epoch) -> bool {
+        self.predates_restore(volume)
+            && match volume.writer {
+                Some(Writer::Heard) => epoch > volume.epoch,
+                Some(Writer::Unheard) if volume.session.is_some() => epoch > volume.epoch,
+                _ => epoch >= volume.epoch,
+            }
+    }
+
+    /// Whether a testimony must be repeated, because it names a copyset that the census has yet to find. One that it never finds is lost.
+    pub fn is_early(&self, told: &Testimony) -> bool {
+        self.is_recovering()
+            && told
+                .segments
+                .values()
+                .flatten()
+                .any(|copyset| self.copyset(CopysetId::new(*copyset)).is_none())
+    }
+
+    /// Refuses commands that must not be based on old rows.
+    pub(super) fn may_apply(&self, command: &Command) -> Result<(), Refusal> {
+        match command {
+            Command::CreateVolume { .. }
+            | Command::ResizeVolume { .. }
+            | Command::RenameVolume { .. }
+            | Command::SetLimits { .. }
+            | Command::DeleteVolume { .. }
+            | Command::OpenSession { .. }
+            | Command::LoseChunkserver { .. }
+            | Command::CreateCopysets { .. }
+            | Command::StartReplace { .. }
+            | Command::Place(_) => self.require_recovered(),
+            // The next id may belong to a chunkserver that has not been heard yet.
+            Command::RegisterChunkserver { store_uuid, .. }
+                if self.chunkservers().all(|server| server.store_uuid != *store_uuid) =>
+            {
+                self.require_recovered()
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn recover(&mut self, step: &Step, now_ms: u64) -> Outcome {
+        match step {
+            Step::Servers(servers) => servers.iter().try_for_each(|server| self.recover_server(server))?,
+            Step::Groups(groups) => groups.iter().for_each(|group| self.recover_group(group)),
+            Step::Claims(claims) => claims.iter().try_for_each(|claim| self.claim(claim, now_ms))?,
+            Step::Found(found) => found.iter().try_for_each(|found| self.recover_data(found, now_ms))?,
+            Step::Deleted(volumes) => {
+                for id in volumes {
+                    if let Some(epoch) = self.volume(*id).map(|volume| volume.epoch) {
+                        self.delete_volume(*id, epoch)?;
+                    }
+                }
+            }
+            Step::GiveUp(copysets) => {
+                self.counters.restored.get_or_insert_default().given_up.extend(copysets)
+            }
+            Step::Counted(volumes) => {
+                for id in volumes {
+                    if let Some(volume) = self.volumes.get_mut(id) {
+                        volume.writer.take_if(|writer| *writer == Writer::Unheard);
+                        self.changed.insert(Key::Volume(*id));
+                    }
+                }
+            }
+            Step::End { last_volume, last_copyset, last_number, replicas, retired }
+                if self.is_recovering() =>
+            {
+                self.skip_ids(*last_volume, *last_copyset, *last_number);
+                self.counters
+                    .settings
+                    .extend(replicas.map(|count| ("replicas".to_owned(), count.to_string())));
+                self.end_recovery(retired)?;
+            }
+            Step::End { .. } => {}
+        }
+        self.changed.insert(Key::Counters);
+        Ok(Answer::Done)
+    }
+
+    fn recover_server(&mut self, server: &Chunkserver) -> Result<(), Refusal> {
+        self.counters.last_chunkserver = self.counters.last_chunkserver.max(server.id.get());
+        self.chunkservers.entry(server.id).or_insert_with(|| server.clone());
+        self.changed.insert(Key::Chunkserver(server.id));
+        server.address.iter().try_for_each(|address| self.move_chunkserver(server.id, address).map(drop))
+    }
+
+    fn recover_group(&mut self, group: &Group) {
+        let row = self.copyset(group.copyset).cloned().unwrap_or_default();
+        if self.is_recovering() && group.index >= row.index && !group.members.is_empty() {
+            let Group { copyset, term, index, members: replicas } = group.clone();
+            self.put_copyset(copyset, Copyset { replicas, term, index, led: true, ..row });
+        }
+    }
+
+    fn claim(&mut self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
+        let Claim { volume: id, epoch, gateway, testimony } = claim;
+        let is_newer =
+            self.restored().is_some_and(|restored| restored.recovering && id.get() > restored.last_volume);
+        let mut volume = match (self.volume(*id), testimony) {
+            (Some(volume), None) if self.may_claim(volume, *epoch) => volume.clone(),
+            (Some(volume), Some(_))
+                if self.predates_restore(volume)
+                    && (*epoch, true) > (volume.epoch, volume.writer == Some(Writer::Heard)) =>
+            {
+                volume.clone()
+            }
+            (None, Some(_)) if is_newer && !self.deletions.contains_key(id) => self.nameless(*id, now_ms)?,
+            _ => return Ok(()),
+        };
+        if volume.epoch != *epoch {
+            (volume.epoch, volume.session, volume.run) = (*epoch, None, None);
+        }
+        let since = testimony.as_ref().map_or(volume.run_since(), |told| told.run_since);
+        let since_ms = volume.session.as_ref().map_or(now_ms, |session| session.since_ms);
+        volume.session = Some(Session { gateway: gateway.clone(), since_ms });
+        volume.run = Some(Run { gateway: gateway.clone(), since });
+        volume.writer = Some(Writer::Unheard);
+        if let Some(told) = testimony {
+            self.believe(&mut volume, told)?;
+        }
+        self.put_recovered(volume);
+        Ok(())
+    }
+
+    fn believe(&mut self, volume: &mut Volume, told: &Testimony) -> Result<(), Refusal> {
+        for (index, turns) in &told.segments {
+            let turns: Vec<_> = turns.iter().copied().map(CopysetId::new).collect();
+            if turns.iter().all(|copyset| self.copysets.contains_key(copyset))
+                && let Some(segment) = Segment::new(&turns)
+            {
+                self.put_segment(volume.id, SegmentIndex::new(*index), segment);
+            }
+        }
+        let is_nameless = volume.name == self.found_name(volume.id)?;
+        volume.size = if is_nameless { told.size } else { volume.size.max(told.size) };
+        (volume.block_size, volume.on_unavailable) = (told.block_size, told.on_unavailable);
+        volume.writer = Some(if self.is_early(told) { Writer::Unheard } else { Writer::Heard });
+        // Afterwards, operators may have changed names and limits.
+        if !self.is_recovering() && !is_nameless {
+            return Ok(());
+        }
+        volume.limits = told.limits;
+        if let Some(other) = self.volume_named(&told.name).filter(|other| other.id != volume.id) {
+            if !self.is_recovering() || other.writer == Some(Writer::Heard) {
+                return Ok(());
+            }
+            // It was renamed or deleted after the backup.
+            self.put_recovered(Volume { name: self.found_name(other.id)?, ..other.clone() });
+        }
+        volume.name = told.name.clone();
+        Ok(())
+    }
+
+    fn recover_data(&mut self, found: &Found, now_ms: u64) -> Result<(), Refusal> {
+        let id = found.volume;
+        let mut volume = match self.volume(id) {
+            Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= found.epoch => {
+                return Ok(());
+            }
+            Some(volume) if self.predates_restore(volume) => volume.clone(),
+            None if self.is_recovering() && !self.deletions.contains_key(&id) => self.nameless(id, now_ms)?,
+            _ => return Ok(()),
+        };
+        if volume.epoch < found.epoch {
+            volume = Volume {
+                epoch: found.epoch,
+                session: None,
+                run: None,
+                writer: Some(Writer::Unheard),
+                ..volume
+            };
+        }
+        for (index, holders) in &found.segments {
+            let (start, index) = (u64::from(*index) * SEGMENT_BYTES, SegmentIndex::new(*index));
+            let mut holders = holders.clone();
+            holders.retain(|(copyset, _)| self.copysets.contains_key(&CopysetId::new(*copyset)));
+            let Some(segment) = merged(self.segment(id, index), &holders) else { continue };
+            self.put_segment(id, index, segment);
+            let last = holders.iter().filter_map(|(_, chunks)| chunks.checked_ilog2()).max().unwrap_or(0);
+            if start + u64::from(last) * u64::from(CHUNK_BYTES) >= volume.size {
+                volume.size = start + SEGMENT_BYTES;
+            }
+        }
+        self.put_recovered(volume);
+        Ok(())
+    }
+
+    /// The row of a volume of which only the id is known.
+    fn nameless(&self, id: VolumeId, now_ms: u64) -> Result<Volume, Refusal> {
+        Ok(Volume {
+            id,
+            name: self.found_name(id)?,
+            size: SEGMENT_BYTES,
+            block_size: BlockSize::B512,
+            on_unavailable: OnUnavailable::Wait,
+            limits: VolumeLimits::NONE,
+            created_ms: now_ms,
+            epoch: Epoch::default(),
+            session: None,
+            run: None,
+            writer: None,
+        })
+    }
+
+    /// `found-ID`, with a further number if another volume has that name.
+    fn found_name(&self, id: VolumeId) -> Result<VolumeName, Refusal> {
+        let further = (2..=self.volumes.len() + 1).map(|number| format!("found-{id}-{number}"));
+        let mut names =
+            std::iter::once(format!("found-{id}")).chain(further).filter_map(|name| name.parse().ok());
+        let free = names.find(|name| self.volume_named(name).is_none_or(|owner| owner.id == id));
+        free.ok_or_else(|| Refusal::internal(format!("no name is free for a volume that was found: id={id}")))
+    }
+
+    fn put_recovered(&mut self, volume: Volume) {
+        let (id, name) = (volume.id, volume.name.clone());
+        self.counters.last_volume = self.counters.last_volume.max(id.get());
+        self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());
+        if let Some(before) = self.volumes.insert(id, volume) {
+            self.names.remove(&before.name);
+        }
+        self.names.insert(name, id);
+        self.changed.insert(Key::Volume(id));
+    }
+
+    /// Continues all ids far above the highest that was seen: some may have been assigned without leaving a trace.
+    fn skip_ids(&mut self, volume: u64, copyset: u32, number: u32) {
+        let (counters, gap) = (&mut self.counters, RESTORE_GAP as u32);
+        counters.last_volume = counters.last_volume.max(volume).saturating_add(RESTORE_GAP);
+        counters.last_epoch = counters.last_epoch.saturating_add(RESTORE_GAP);
+        counters.epoch_floor = counters.last_epoch;
+        counters.last_chunkserver = counters.last_chunkserver.saturating_add(gap);
+        counters.copyset_floor = counters.copyset_floor.max(copyset.saturating_add(gap));
+        for (id, row) in &mut self.copysets {
+            row.last_number = row.last_number.max(number.saturating_add(gap));
+            self.changed.insert(Key::Copyset(*id));
+        }
+    }
+
+    fn end_recovery(&mut self, retired: &[ChunkserverId]) -> Result<(), Refusal> {
+        retired.iter().try_for_each(|id| self.lose_chunkserver(*id).map(drop))?;
+        self.counters.restored.get_or_insert_default().recovering = false;
+        Ok(())
+    }
+}
+
+/// The segment in which each chunk with data lies with its holder. Other chunks stay where `known` has them. Without that, they join the
+/// chunks of their turn, which is where placement had put them. `None` if nothing is known at all.
+fn merged(known: Option<&Segment>, holders: &[(u32, u64)]) -> Option<Segment> {
+    let holder = |chunk: usize| {
+        holders
+            .iter()
+            .rfind(|(_, chunks)| chunks >> chunk & 1 == 1)
+            .map(|(copyset, _)| CopysetId::new(*copyset))
+    };
+    let held: Vec<_> = (0..SEGMENT_CHUNKS as usize).map(holder).collect();
+    let of_turn = |turn| held.iter().skip(turn).step_by(SEGMENT_COPYSETS).chain(&held).find_map(|held| *held);
+    let turns = match known {
+        Some(known) => known.turns().to_vec(),
+        None => (0..SEGMENT_COPYSETS).map(of_turn).collect::<Option<_>>()?,
+    };
+    let all: Vec<_> =
+        held.iter().zip(turns.iter().cycle()).map(|(held, turn)| held.unwrap_or(*turn)).collect();
+    Segment::new(&all)
+}

@@ -1,0 +1,134 @@
+//! What a recovery writes to the log and to the rows. None of it exists before version 5 of the commands and of the tables.
+//!
+//! Made by [`crate::recovery`], carried out by [`super`]. Plain data. Every step may be repeated.
+
+use crate::json::{block_size, id, ids, text};
+use crate::state::record::{Chunkserver, Gateway};
+use serde::{Deserialize, Serialize};
+use spline_types::{
+    BlockSize, ChunkserverId, CopysetId, Epoch, OnUnavailable, ReplicaId, VolumeId, VolumeLimits, VolumeName,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What the counters say about the last restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The rows may still be out of date.
+    pub recovering: bool,
+    /// The last volume id that the backup knew. A volume with a lower id and without a row was deleted.
+    pub last_volume: u64,
+    /// Copysets for which no census waits any more.
+    #[serde(with = "ids")]
+    pub given_up: BTreeSet<CopysetId>,
+}
+
+/// What is known about the last writer of a volume. Has no meaning once the volume is opened after the restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Writer {
+    /// It may still write to segments that only it knows, so the volume needs another census before it is opened.
+    Unheard,
+    /// It has told all segments.
+    Heard,
+}
+
+/// A step of a recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Step {
+    /// Adds chunkservers, or corrects their addresses.
+    Servers(Vec<Chunkserver>),
+    /// Adds copysets, or corrects their members.
+    Groups(Vec<Group>),
+    /// Sessions that gateways hold.
+    Claims(Vec<Claim>),
+    /// Chunks and epochs that copysets hold.
+    Found(Vec<Found>),
+    /// Volumes that copysets have deleted.
+    Deleted(#[serde(with = "ids")] Vec<VolumeId>),
+    /// An operator has accepted that these copysets do not answer.
+    GiveUp(#[serde(with = "ids")] Vec<CopysetId>),
+    /// A further census of these volumes has ended.
+    Counted(#[serde(with = "ids")] Vec<VolumeId>),
+    /// The rows are up to date.
+    End {
+        /// The highest volume id that a copyset knows.
+        last_volume: u64,
+        /// The highest copyset id that a chunkserver knows.
+        last_copyset: u32,
+        /// The highest number of any replica.
+        last_number: u32,
+        /// The number of replicas that copysets have, if the backup is wrong about it.
+        replicas: Option<u32>,
+        /// Chunkservers that only the backup knows.
+        #[serde(with = "ids")]
+        retired: Vec<ChunkserverId>,
+    },
+}
+
+/// The members of a copyset at one entry of its log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// The copyset.
+    #[serde(with = "id")]
+    pub copyset: CopysetId,
+    /// The term of the entry.
+    pub term: u64,
+    /// Its index.
+    pub index: u64,
+    /// The voters.
+    #[serde(with = "ids")]
+    pub members: Vec<ReplicaId>,
+}
+
+/// A session that was opened before the restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The volume.
+    #[serde(with = "id")]
+    pub volume: VolumeId,
+    /// The session.
+    #[serde(with = "id")]
+    pub epoch: Epoch,
+    /// Who holds it.
+    pub gateway: Gateway,
+    /// `None` if the gateway has only renewed it, which is all that older builds do.
+    pub testimony: Option<Testimony>,
+}
+
+/// What a gateway knows about an open volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Testimony {
+    /// Its name.
+    #[serde(with = "text")]
+    pub name: VolumeName,
+    /// Size in bytes.
+    pub size: u64,
+    /// The alignment that guests are told to keep to.
+    #[serde(with = "block_size")]
+    pub block_size: BlockSize,
+    /// What requests do while the cluster can not serve them.
+    #[serde(with = "text")]
+    pub on_unavailable: OnUnavailable,
+    /// What its clients may do together.
+    #[serde(with = "text")]
+    pub limits: VolumeLimits,
+    /// Since this epoch, no other gateway had a session.
+    #[serde(with = "id")]
+    pub run_since: Epoch,
+    /// By segment, the copysets that take turns.
+    pub segments: BTreeMap<u32, Vec<u32>>,
+}
+
+/// Data of one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Found {
+    /// The volume.
+    #[serde(with = "id")]
+    pub volume: VolumeId,
+    /// The newest epoch that any copyset has seen.
+    #[serde(with = "id")]
+    pub epoch: Epoch,
+    /// By segment: copysets, each with a bit for every chunk that it holds. If two hold a chunk, the later one counts.
+    pub segments: Vec<(u32, Vec<(u32, u64)>)>,
+}
