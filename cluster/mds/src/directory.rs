@@ -18,7 +18,9 @@ use prometheus_client::registry::Registry;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
 use spline_rpc::leader::Failure;
 use spline_types::Level;
+use std::fs::File;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,6 +70,7 @@ pub(crate) async fn open(
         known.is_none() || dir.join(TABLES).exists(),
         "the tables are missing; {REMEDY}: data_dir={shown}"
     );
+    create_tables(dir).with_context(|| format!("can not create the tables: data_dir={shown}"))?;
     let store = Arc::new(Store::open(&dir.join(TABLES))?);
     let machine = Machine::load(Arc::clone(&store), metrics.apply.clone())?;
     let (state, level, is_new) = (machine.state(), machine.level(), machine.applied().is_none());
@@ -106,6 +109,22 @@ pub(crate) async fn open(
         }
     }
     Ok(Directory { host, group, ledger, identity })
+}
+
+/// Creates empty tables unless there are some. They get their name when they are whole, because redb can not open a file whose creation
+/// was interrupted.
+fn create_tables(dir: &Path) -> std::io::Result<()> {
+    let directory = File::open(dir)?;
+    // Two processes may start at once.
+    directory.lock()?;
+    if dir.join(TABLES).try_exists()? {
+        return Ok(());
+    }
+    let partial = dir.join(format!("{TABLES}.new"));
+    File::create(&partial)?;
+    drop(Store::open(&partial)?);
+    std::fs::rename(partial, dir.join(TABLES))?;
+    directory.sync_all()
 }
 
 /// Completes the identity of a directory whose tables belong to `cluster`, which is empty for new ones.
