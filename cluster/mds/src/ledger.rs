@@ -10,13 +10,15 @@ use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::store::Store;
 use bytes::Bytes;
-use spline_raft::{Group, LogCommand, ProposeError};
+use spline_raft::{Group, LogCommand, ProposeError, ReadLease};
 use spline_types::ClusterLevel;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How often a read is repeated if the lease is lost meanwhile, before the caller must try again.
 const READ_ROUNDS: usize = 3;
+/// Longest wait for the right to read. Raft answers nothing while its disk hangs, and another server may lead by then.
+const LEASE_LIMIT: Duration = Duration::from_millis(500);
 /// How often a proposal that waits checks whether this server still has a majority. Without one it would wait for ever.
 const MAJORITY_EVERY: Duration = Duration::from_millis(250);
 
@@ -75,10 +77,16 @@ impl Ledger {
         Some(Seats::of(&self.group)).filter(|seats| seats.all.len() > 1)?.warning()
     }
 
+    async fn lease(&self) -> Result<ReadLease, ProposeError> {
+        tokio::time::timeout(LEASE_LIMIT, self.group.read_lease())
+            .await
+            .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+    }
+
     async fn until_deposed(&self) {
         loop {
             tokio::time::sleep(MAJORITY_EVERY).await;
-            if self.group.read_lease().await.is_err() {
+            if self.lease().await.is_err() {
                 return;
             }
         }
@@ -108,7 +116,7 @@ impl Ledger {
     /// `Unavailable` if this server does not lead.
     pub async fn read<T>(&self, look: impl Fn(&MetaState) -> T) -> Result<T, Refusal> {
         for _ in 0..READ_ROUNDS {
-            let lease = self.group.read_lease().await.map_err(refuse)?;
+            let lease = self.lease().await.map_err(refuse)?;
             let seen = self.state.read(&look);
             if lease.still_held() {
                 return Ok(seen);

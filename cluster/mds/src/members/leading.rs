@@ -186,7 +186,7 @@ impl Members {
         let mut moved = (None, Instant::now());
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let leads = matches!(tokio::time::timeout(STUCK_AFTER, self.terms.current()).await, Ok(Ok(_)));
+            let leads = self.terms.current().await.is_ok();
             self.terms.metrics.members(leads.then(|| Seats::of(&self.group)).as_ref());
             let status = self.group.status();
             let applied = status.applied.map(|applied| applied.index);
