@@ -58,7 +58,8 @@ fn missing(status: &ClusterStatus) -> Option<String> {
     let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
     let (total, healthy) = (status.copysets.len(), count_healthy(status));
     // Copysets are created once enough chunkservers have registered.
-    let lacks = total == 0 || healthy < total;
+    let lacks =
+        total == 0 || healthy < total || status.warnings.iter().any(|warning| warning.kind == "recovering");
     lacks.then(|| {
         let why: String = status.warnings.iter().map(|warning| format!("; {}", warning.text)).collect();
         format!("chunkservers_up={up} copysets={total} healthy={healthy}{why}")

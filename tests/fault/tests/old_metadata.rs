@@ -17,7 +17,7 @@ const PROGRESS: u64 = 100;
 const CHUNK_BYTES: u64 = 16 << 20;
 
 fn start(shape: Shape) -> anyhow::Result<Cluster> {
-    Cluster::start_as(&Shape { lease: "3s", ..shape })
+    Cluster::start_as(&Shape { lease: "3s", gateway_config: "session_grace = \"500ms\"\n", ..shape })
 }
 
 fn serve(cluster: &Cluster, name: &str, size: &str) -> anyhow::Result<Export> {
@@ -139,7 +139,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     closed(&cluster, "deleted", &[0])?;
     let file = backup(&cluster)?;
 
-    cluster.spline(&["volume", "rm", "deleted"])?;
+    cluster.spline(&["volume", "rm", "deleted", "--yes"])?;
     let nameless = closed(&cluster, "nameless", &[1, 70])?;
     cluster.spline(&["volume", "resize", "grown", "3G"])?;
     cluster.gateway.restart()?;
@@ -170,7 +170,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     })?;
     cluster.mds.restart()?;
     mark(&grown, &[128])?;
-    wait_for_warning(&cluster, "recovering", false)?;
+    cluster.spline(&["cluster", "status", "--wait", "1min"])?;
     ensure!(has_moved(&cluster)?, "{:?}", cluster.status()?);
     is_refused(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
     // Only the gateway knew where these belong. Its next process has only what the metadata server has.
@@ -226,6 +226,29 @@ fn chunkservers_bring_everything_back_also_what_a_cut_off_gateway_writes() -> an
     has_marks(&open, &[64, 65, 66])?;
     ensure!(cluster.spline(&["volume", "info", "shelved"])?["size_bytes"] == 3u64 << 30);
     has_marks(&cluster.export("shelved", false)?, &[2, 63, 100])
+}
+
+#[test]
+fn the_directory_of_a_killed_released_build_is_restored() -> anyhow::Result<()> {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/8c08398-killed.tar.gz");
+    let mut cluster = start(Shape { data: Some(archive.clone()), ..Shape::default() })?;
+    let name = fs::read_to_string(archive.with_file_name("8c08398-killed.expected"))?;
+    let name = name.split(' ').next().context("a volume")?;
+    let before = cluster.spline(&["volume", "info", name])?;
+    lose_metadata(&mut cluster)?;
+    let old = tempfile::tempdir()?;
+    Tool::new("tar")
+        .args(["-xzf".as_ref(), archive.as_os_str(), "--exclude=chunkserver*".as_ref()])
+        .within(old.path())
+        .run()?;
+    restore(&mut cluster, old.path().join("mds"))?;
+    wait_for_warning(&cluster, "recovering", false)?;
+    let after = cluster.spline(&["volume", "info", name])?;
+    ensure!(
+        ["id", "size_bytes", "segments_allocated"].iter().all(|key| before[key] == after[key]),
+        "{before} {after}"
+    );
+    Ok(())
 }
 
 #[test]

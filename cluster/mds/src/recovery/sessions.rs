@@ -32,7 +32,7 @@ pub(crate) fn may_open(state: &MetaState, name: &VolumeName, known: Option<Volum
     match known.and_then(|id| state.volume(id)) {
         Some(volume) if volume.name != *name && is_unheard(state, volume) => {
             Err(Refusal::unavailable(format!(
-                "the restored metadata has this volume under another name; check its size, then run spline volume rename {} {name}",
+                "the restored metadata has this volume under another name; check its size, then run spline volume rename --force {} {name}",
                 volume.name
             )))
         }

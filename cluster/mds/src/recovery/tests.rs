@@ -293,7 +293,7 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
     let refused =
         sessions::may_open(&rig.state, &"b".parse().expect("a name"), Some(later)).expect_err("nameless");
     assert!(
-        refused.kind == RefusalKind::Unavailable && refused.message.ends_with("rename found-3 b"),
+        refused.kind == RefusalKind::Unavailable && refused.message.ends_with("rename --force found-3 b"),
         "{refused}"
     );
     rig.log(Step::Claims(sessions::claims(&rig.state, &"g".into(), &[(later, Epoch::new(7))])));

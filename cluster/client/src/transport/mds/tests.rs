@@ -164,7 +164,7 @@ async fn open(mds: &Mds) {
 }
 
 async fn state(mds: &Mds) -> Result<SessionState, MetaError> {
-    mds.renew("g", &[SESSION]).await.map(|mut renewal| renewal.sessions.remove(0).state)
+    mds.renew("g", &[SESSION]).await.map(|(mut renewal, _)| renewal.sessions.remove(0).state)
 }
 
 #[tokio::test]
