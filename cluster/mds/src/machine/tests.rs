@@ -86,6 +86,7 @@ async fn an_incomplete_snapshot_is_refused() {
     sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
     sink.write(0, Bytes::from_static(b"{}")).await.expect("written");
     assert!(sink.finish().await.expect_err("refused").to_string().contains("incomplete"));
+    drop(source);
     assert_eq!(names(&machine_again(sender, dir.path())), ["a"]);
 }
 
