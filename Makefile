@@ -22,7 +22,8 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 # Programs that tests use, each with its Debian package.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio nbdkit:nbdkit \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common \
-	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container
+	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container \
+	prometheus:prometheus promtool:prometheus tmux:tmux
 
 DESTDIR ?=
 PREFIX ?= /usr
@@ -108,6 +109,7 @@ install: paths
 	install -m 644 systemd/sysusers.conf "$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf"
 	install -m 644 systemd/tmpfiles.conf "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf"
 	install -D -m 644 systemd/60-spline.rules "$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
+	install -D -m 644 -t "$(DESTDIR)$(PREFIX)/share/spline/monitoring" monitoring/*
 	install -m 644 docs/*.md "$(DESTDIR)$(PREFIX)/share/doc/spline"
 	for name in $(CONFIGS); do \
 		test -e "$(DESTDIR)/etc/spline/$$name" || install -m 644 systemd/config/$$name "$(DESTDIR)/etc/spline/$$name" || exit 1; \
@@ -120,7 +122,7 @@ uninstall: paths
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
 		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
-	rm -rf "$(DESTDIR)$(PREFIX)/share/doc/spline"
+	rm -rf "$(DESTDIR)$(PREFIX)/share/doc/spline" "$(DESTDIR)$(PREFIX)/share/spline"
 
 # A Debian package of what `make install` installs.
 deb: paths build

@@ -75,6 +75,8 @@ pub enum Command {
     /// Show the state of this host's gateway, upgrade it while guests run
     #[command(subcommand, after_help = "Example:\n  spline gateway status")]
     Gateway(Gateway),
+    /// Show the busiest volumes and the slowest disks of the cluster, every second, until q is pressed
+    Top(crate::top::Top),
     /// Run a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
     #[command(
         after_help = "Examples:\n  spline dev                 data stays in ./.dev\n  spline dev --check         write, read back, verify through NBD, then stop"

@@ -4,7 +4,7 @@
 //! processes (for `dev` only). Must never know: the data plane, raft, formats on disk.
 //!
 //! Modules in the order of a command: [`args`] → [`volume`], [`nbd`], [`vhost`], [`cluster`],
-//! [`gateway`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
+//! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
 //! [`shell`] → [`output`].
 
 pub mod args;
@@ -24,6 +24,7 @@ pub mod nebd;
 pub mod output;
 pub mod service;
 pub mod shell;
+pub mod top;
 pub mod vhost;
 pub mod volume;
 
@@ -70,6 +71,7 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Cluster(command) => block_on(cluster::run(command, &cli.global.mds, output)),
         args::Command::Mds(command) => block_on(members::run(command, &cli.global.mds, output)),
         args::Command::Gateway(command) => block_on(gateway::run(command, output)),
+        args::Command::Top(wanted) => block_on(top::run(wanted, &cli.global.mds, output)),
         args::Command::Nbd(command) => nbd::run(command, output),
         args::Command::Vhost(command) => vhost::run(command, output),
         args::Command::Dev(wanted) => dev::run(&wanted, output),

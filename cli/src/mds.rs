@@ -2,6 +2,7 @@
 //!
 //! Called by the commands. Must not know how results are printed.
 
+pub mod activity;
 pub mod members;
 pub mod recovery;
 

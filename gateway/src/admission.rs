@@ -115,6 +115,12 @@ impl Admission {
         (inflight / ONE_REQUEST, inflight % ONE_REQUEST)
     }
 
+    /// Returns a function that tells the requests in flight, or `None` once these limits and all permits are dropped.
+    pub(crate) fn probe(&self) -> impl Fn() -> Option<u64> + use<> {
+        let limits = Arc::downgrade(&self.0);
+        move || limits.upgrade().map(|limits| Self(limits).inflight().0)
+    }
+
     /// The limit on requests.
     pub(crate) fn requests_max(&self) -> usize {
         self.0.requests_max as usize

@@ -54,6 +54,7 @@ use bytes::Bytes;
 use cluster::Cluster;
 use futures_util::future::BoxFuture;
 use spline_link::{Identity, Loan};
+use spline_rpc::leader::Leader;
 use spline_types::{
     BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, OnUnavailable, VolumeLimits,
     VolumeName,
@@ -308,6 +309,11 @@ pub(crate) trait Opener: Send + Sync + 'static {
         None
     }
 
+    /// The way to the cluster's metadata servers; `None` if none is configured.
+    fn metadata_leader(&self) -> Option<Arc<Leader>> {
+        None
+    }
+
     /// Forgets the cluster's id. Called when no volume of the cluster is open and nobody waits to reopen one: the next volume may belong
     /// to another cluster.
     fn leave_cluster(&self) {}
@@ -438,6 +444,10 @@ impl Opener for Engines {
 
     fn cluster_id(&self) -> Option<String> {
         self.cluster.as_ref()?.id()
+    }
+
+    fn metadata_leader(&self) -> Option<Arc<Leader>> {
+        self.cluster.as_ref().map(Cluster::metadata_leader)
     }
 
     fn leave_cluster(&self) {

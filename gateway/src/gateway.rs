@@ -9,7 +9,7 @@ use crate::link::Links;
 use crate::listener::Listener;
 use crate::metrics::{self, Metrics};
 use crate::registry::{Registry, SessionLimits};
-use crate::service::{Admin, Service, serve_people, take_from_parent};
+use crate::service::{Admin, Service, activity, serve_people, take_from_parent};
 use crate::upgrade::{
     Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets, stop_successor,
 };
@@ -127,6 +127,11 @@ impl Parts {
             registry.await_returning();
         }
         let link_path = listener.path().to_owned();
+        if let Some(mds) = registry.engines().metadata_leader() {
+            let reports =
+                activity::report(id.clone(), mds, Arc::clone(&registry), Arc::clone(&shared.metrics));
+            servers.spawn(gone.clone().run_until_cancelled_owned(reports));
+        }
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
         let admin_address = admin.as_ref().map(Admin::address);
         let server = Service::new(id.clone(), Arc::clone(&registry), hand_over).guarded();

@@ -72,7 +72,6 @@ pub(crate) struct Metrics {
 }
 
 struct OpMetrics {
-    requests: Counter,
     bytes: Counter,
     inflight: Gauge,
     latency: Latency,
@@ -81,7 +80,6 @@ struct OpMetrics {
 impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let registry = registry.sub_registry_with_prefix("spline_gateway");
-        let requests = Family::<OpLabel, Counter>::default();
         let bytes = Family::<OpLabel, Counter>::default();
         let inflight = Family::<OpLabel, Gauge>::default();
         let latency = Family::<OpLabel, Latency>::default();
@@ -89,7 +87,6 @@ impl Metrics {
             ops: BlockOp::ALL.map(|op| {
                 let label = [("op", op.name())];
                 OpMetrics {
-                    requests: requests.get_or_create(&label).clone(),
                     bytes: bytes.get_or_create(&label).clone(),
                     inflight: inflight.get_or_create(&label).clone(),
                     latency: latency.get_or_create(&label).clone(),
@@ -109,6 +106,7 @@ impl Metrics {
             upgrades: Family::default(),
             stalls: Counter::default(),
         };
+        let requests = latency::Requests(metrics.ops.each_ref().map(|op| op.latency.clone()));
         registry.register("requests", "Requests that ended, by operation", requests);
         registry.register_with_unit("data", "Data of requests that succeeded", Unit::Bytes, bytes);
         registry.register("inflight_requests", "Requests in flight", inflight);
@@ -179,6 +177,14 @@ impl Metrics {
         self.volumes.of(name)
     }
 
+    /// The present counters of the volumes that are `wanted`, by label.
+    pub(crate) fn samples(
+        &self,
+        wanted: impl Fn(&VolumeName) -> bool,
+    ) -> Vec<(String, volumes::load::Sample)> {
+        self.volumes.samples(wanted)
+    }
+
     /// Counts a new request with `bytes` of data.
     pub(crate) fn started(&self, op: BlockOp, bytes: u64) {
         self.ops[op.place()].inflight.inc();
@@ -197,13 +203,15 @@ impl Metrics {
         self.dropped(op, bytes);
         volume.ended(op, fault, took);
         let metrics = &self.ops[op.place()];
-        metrics.requests.inc();
         metrics.latency.observe(took);
         if took > STALL {
             self.stalls.inc();
         }
         match fault {
-            None => drop(metrics.bytes.inc_by(bytes)),
+            None => {
+                metrics.bytes.inc_by(bytes);
+                volume.moved(op, bytes);
+            }
             Some(fault) => {
                 self.faults.get_or_create(&[("op", op.name()), ("fault", fault.name())]).inc();
             }
@@ -214,7 +222,6 @@ impl Metrics {
     pub(crate) fn reported(&self, volume: &VolumeMetrics, counts: &Counts) {
         for (op, counts) in BlockOp::ALL.into_iter().zip(&counts.ops) {
             let metrics = &self.ops[op.place()];
-            metrics.requests.inc_by(counts.latencies.iter().map(|count| u64::from(*count)).sum());
             metrics.bytes.inc_by(counts.bytes);
             metrics.latency.add(counts);
             volume.reported(op, counts);

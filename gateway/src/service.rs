@@ -3,6 +3,8 @@
 //! Called by operators through `spline`. The only module that uses generated types. It listens on a TCP address, and on a unix socket for
 //! users of this host. [`spline_rpc::guard`] decides which caller may do what.
 
+pub(crate) mod activity;
+
 use crate::registry::Registry;
 use crate::session::Session;
 use crate::upgrade::{HandOver, UpgradeError, Upgraded};

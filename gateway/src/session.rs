@@ -134,6 +134,8 @@ impl Session {
         let (since, paused, members) = (SystemTime::now(), Mutex::default(), Mutex::default());
         let (passing, in_doubt) = (AtomicBool::new(false), AtomicBool::new(false));
         counts.follow(engine.limits());
+        let (admitted, lent) = (admission.probe(), Arc::downgrade(&loans));
+        counts.follow_inflight(Box::new(move || Some(admitted()? + u64::from(lent.upgrade()?.load().1))));
         let throttle = Throttle::new(engine.limits(), Arc::clone(&counts));
         Self {
             name,

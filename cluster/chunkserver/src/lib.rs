@@ -6,8 +6,9 @@
 //! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`copysets`] →
 //! [`copyset`] (early refusal, proposals, leased reads, [`mend`], [`successor`]) → [`command`] (the logged
 //! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`identity`],
-//! [`takeover`], [`scrub`], [`witness`], [`config`], [`metrics`].
+//! [`takeover`], [`scrub`], [`witness`], [`activity`], [`config`], [`metrics`].
 
+pub mod activity;
 pub mod annex;
 pub mod command;
 pub mod config;
@@ -104,6 +105,7 @@ impl Chunkserver {
         will_wait(|| prepare(&config, &mut data, &host, level.get()))?;
         let disk = open_disk(&config, &metrics, host.log_room(), open_chunks, level.clone())?;
         host.attach(Arc::new(LargeWrites::new(&disk.slabs, &metrics)))?;
+        let activity = activity::Activity::new(id, host.log_room(), Arc::clone(&disk), &metrics, registry);
         let identity = identity_of(&data);
         let server = Arc::new(ServerState::new(host.clone(), identity.clone()));
         server.book.store(Arc::new(book));
@@ -115,6 +117,7 @@ impl Chunkserver {
 
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
+        tasks.spawn(activity.run(mds.leader(), data.identity.cluster_id.parse().ok(), stop.clone()));
         let strangers = Arc::<Strangers>::default();
         let service = Service {
             copysets: Arc::clone(&copysets),

@@ -11,6 +11,7 @@ use crate::volume::VolumeClient;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
+use spline_rpc::leader::Leader;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Fault, SegmentIndex, VolumeId, VolumeName};
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -99,6 +100,11 @@ impl ClusterClient {
     /// [`leave_cluster`](Self::leave_cluster).
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.shared.network.mds.cluster()
+    }
+
+    /// The way to the metadata servers, for calls that have nothing to do with sessions.
+    pub fn metadata_leader(&self) -> Arc<Leader> {
+        Arc::clone(&self.shared.network.mds.leader)
     }
 
     /// Forgets the cluster's id. Called when no session is open and nobody waits to reopen one: the next session may belong to another

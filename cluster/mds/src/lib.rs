@@ -12,6 +12,7 @@
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
 
+pub mod activity;
 pub mod allocation;
 pub mod cluster;
 pub mod command;

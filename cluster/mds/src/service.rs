@@ -4,6 +4,7 @@
 //! counting and timing of requests. The generated types stop here. [`crate::refusal`] turns a refusal into a gRPC status.
 //! Must never know: how anything is decided.
 
+mod activity;
 mod cluster;
 pub(crate) mod gathering;
 mod members;
@@ -34,12 +35,13 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 pub struct Service {
     terms: Arc<Terms>,
     members: Arc<Members>,
+    board: activity::Board,
 }
 
 impl Service {
     /// Serves within the terms of this server.
     pub fn new(terms: Arc<Terms>, members: Arc<Members>) -> Self {
-        Self { terms, members }
+        Self { terms, members, board: activity::Board::default() }
     }
 
     /// The term in which a request is served. If this server does not lead, the answer tells the caller of the others.
@@ -71,6 +73,8 @@ impl Service {
         let members = pb::members_server::MembersServer::new(self.clone());
         let recovery = pb::recovery_server::RecoveryServer::new(self.clone())
             .max_decoding_message_size(recovery::MESSAGE_BYTES_MAX);
+        let activity = pb::activity_server::ActivityServer::new(self.clone())
+            .max_decoding_message_size(activity::REPORT_BYTES_MAX);
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let cluster =
@@ -78,6 +82,7 @@ impl Service {
         let callers = Arc::new(Callers::new());
         tonic::transport::Server::builder()
             .add_service(Named::new(Guarded::new(members, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(activity, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(recovery, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))

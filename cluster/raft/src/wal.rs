@@ -28,6 +28,7 @@ mod recovery;
 mod room;
 mod segments;
 mod state;
+pub mod syncs;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};

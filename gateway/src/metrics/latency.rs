@@ -6,6 +6,7 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::histogram::exponential_buckets_range;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use spline_link::counts::{LATENCIES, OpCounts};
+use spline_types::BlockOp;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,6 +55,16 @@ impl Latency {
         self.0.sum.fetch_add(counts.nanoseconds, Ordering::Relaxed);
     }
 
+    /// The number of latencies in each class.
+    pub(super) fn counts(&self) -> [u64; LATENCIES] {
+        self.0.counts.each_ref().map(|count| count.load(Ordering::Relaxed))
+    }
+
+    /// The sum of all latencies.
+    pub(super) fn nanoseconds(&self) -> u64 {
+        self.0.sum.load(Ordering::Relaxed)
+    }
+
     /// Whether nothing was counted.
     pub(super) fn is_empty(&self) -> bool {
         self.0.counts.iter().all(|count| count.load(Ordering::Relaxed) == 0)
@@ -73,6 +84,26 @@ impl EncodeMetric for Latency {
 
     fn metric_type(&self) -> MetricType {
         Self::TYPE
+    }
+}
+
+/// Shows how many latencies each operation has, so that requests need no counter of their own.
+#[derive(Debug)]
+pub(super) struct Requests(pub(super) [Latency; BlockOp::ALL.len()]);
+
+impl EncodeMetric for Requests {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for (op, latency) in BlockOp::ALL.iter().zip(&self.0) {
+            let count: u64 = latency.counts().iter().sum();
+            encoder
+                .encode_family(&[("op", op.name())])?
+                .encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
     }
 }
 

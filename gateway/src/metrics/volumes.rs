@@ -5,6 +5,7 @@
 //! own.
 
 mod limits;
+pub(crate) mod load;
 
 use super::latency::Latency;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
@@ -38,6 +39,9 @@ pub(crate) struct VolumeMetrics {
 #[derive(Debug, Default)]
 struct Counts {
     latency: [Latency; BlockOp::ALL.len()],
+    /// Data of requests that succeeded.
+    bytes: [AtomicU64; BlockOp::ALL.len()],
+    inflight: load::Inflight,
     faults: [AtomicU64; Fault::ALL.len()],
     limited: limits::Limited,
     /// When the counters were last dropped by a session.
@@ -63,6 +67,16 @@ impl VolumeMetrics {
         }
     }
 
+    /// Counts the data of requests that succeeded.
+    pub(super) fn moved(&self, op: BlockOp, bytes: u64) {
+        self.counts.bytes[op.place()].fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Shows the requests in flight of a session until it ends.
+    pub(crate) fn follow_inflight(&self, probe: load::Probe) {
+        self.counts.inflight.follow(probe);
+    }
+
     /// Counts a request that had to wait for `time` because of the volume's limits.
     pub(crate) fn held(&self, time: Duration) {
         self.counts.limited.held(time);
@@ -76,6 +90,7 @@ impl VolumeMetrics {
     /// As [`Metrics::reported`](super::Metrics::reported).
     pub(super) fn reported(&self, op: BlockOp, counts: &OpCounts) {
         self.counts.latency[op.place()].add(counts);
+        self.moved(op, counts.bytes);
         for (fault, count) in Fault::ALL.into_iter().zip(counts.faults) {
             self.failed(op, fault, count.into());
         }
@@ -169,6 +184,7 @@ impl Volumes {
             Faults(self.clone()),
         );
         limits::register(self, registry);
+        load::register(self, registry);
     }
 }
 

@@ -8,6 +8,7 @@
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the chunkserver's heartbeat and the command
 //! line.
 
+pub mod activity;
 pub mod caller;
 pub mod cluster_id;
 pub mod fault;

@@ -27,6 +27,7 @@ const GENERATED_TYPES: &[&str] = &[
     "/service.rs",
     "/service/",
     "cluster/client/src/transport",
+    "cluster/chunkserver/src/activity.rs",
     "cluster/chunkserver/src/heartbeat/transport.rs",
     "cluster/chunkserver/src/witness/transport.rs",
     // Tests that act as the other side of the control plane.

@@ -39,7 +39,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// The metadata servers of a cluster.
 pub(crate) struct Mds {
-    leader: Leader,
+    pub(crate) leader: Arc<Leader>,
     home: Home,
     place: Place,
     seen: Seen,
@@ -61,6 +61,7 @@ impl Mds {
         if let Some(file) = &config.cluster_file {
             leader = leader.remembering(file.with_extension("servers"));
         }
+        let leader = Arc::new(leader);
         let home = Home::remembered(config.cluster_file.as_deref());
         let place = Place::beside(config.cluster_file.as_deref());
         Self { leader, home, place, seen: Seen::default(), given_back: AtomicBool::new(true), metrics }

@@ -165,9 +165,9 @@ impl Committer {
         let offset = cursor.offset;
         let locations = self.encode(&work, segment.generation, offset);
         let length = self.buffer.as_ref().len();
-        let started = Instant::now();
-        let written = segment.file.write_durable(self.buffer.as_ref(), offset);
-        self.shared.metrics.sync_seconds.observe(started.elapsed().as_secs_f64());
+        let write = || segment.file.write_durable(self.buffer.as_ref(), offset);
+        let (written, took) = self.shared.metrics.syncs.time(length, write);
+        self.shared.metrics.sync_seconds.observe(took.as_secs_f64());
         if let Err(error) = written {
             tracing::error!(segment = segment.name, offset, %error, "write-ahead log failed and accepts nothing more");
             self.fail(work.ops, &error);

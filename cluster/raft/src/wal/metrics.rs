@@ -2,6 +2,7 @@
 //!
 //! Written by the committer and the preparer, read by the metrics endpoint.
 
+use super::syncs::SyncTimer;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -13,6 +14,8 @@ use super::segments::Segments;
 pub(super) struct Metrics {
     /// Seconds of one durable write.
     pub(super) sync_seconds: Histogram,
+    /// The recent durable writes, and the running one.
+    pub(super) syncs: SyncTimer,
     /// Records per batch.
     pub(super) batch_records: Histogram,
     /// Bytes per batch, padding included.
@@ -30,6 +33,7 @@ impl Metrics {
     pub(super) fn new(registry: &mut Registry) -> Metrics {
         let metrics = Metrics {
             sync_seconds: Histogram::new(exponential_buckets(20e-6, 2.0, 18)),
+            syncs: SyncTimer::default(),
             batch_records: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
             batch_bytes: Histogram::new(exponential_buckets(512.0, 4.0, 9)),
             written_bytes: Counter::default(),
@@ -40,6 +44,7 @@ impl Metrics {
         };
         let m = &metrics;
         registry.register("spline_wal_sync_seconds", "Durable write of one batch", m.sync_seconds.clone());
+        registry.register("spline_wal_sync_running_seconds", "Age of the running write", m.syncs.clone());
         registry.register("spline_wal_batch_records", "Records per batch", m.batch_records.clone());
         registry.register("spline_wal_batch_bytes", "Bytes per batch with padding", m.batch_bytes.clone());
         registry.register("spline_wal_written_bytes", "Bytes written with padding", m.written_bytes.clone());

@@ -28,6 +28,10 @@ impl Limited {
         self.held_nanos.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
     }
 
+    pub(super) fn count(&self) -> u64 {
+        self.held.load(Ordering::Relaxed)
+    }
+
     pub(super) fn follow(&self, limits: watch::Receiver<VolumeLimits>) {
         *lock(&self.limits) = Some(limits);
     }

@@ -40,6 +40,7 @@ fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else
     for name in BINARIES {
         ensure!(all.contains(&Path::new("usr/bin").join(name)), "{name} {all:?}");
     }
+    ensure!(all.contains(Path::new("usr/share/spline/monitoring/alerts.yml")), "{all:?}");
     let config = root.path().join("etc/spline/gateway.toml");
     std::fs::write(&config, "mds = []\n")?;
     host::make("install", root.path())?;

@@ -1,0 +1,206 @@
+//! The service `Activity`: gateways and chunkservers report what they do, and `spline top` asks for the busiest.
+
+use super::Service;
+use crate::activity::{Reports, Watchers};
+use crate::state::MetaState;
+use crate::topology::Topology;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::top_request::Order;
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+use tonic::{Request, Response, Status};
+
+/// Most bytes of a report. A gateway names about 512 volumes at most, each in less than 400 bytes.
+pub(super) const REPORT_BYTES_MAX: usize = 256 << 10;
+/// Most volumes in an answer, which then has a few megabytes.
+const SHOWN_MAX: u32 = 10_000;
+
+/// What was reported, and who watches. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Board(Arc<Mutex<Posted>>);
+
+#[derive(Default)]
+struct Posted {
+    /// By id and host, because hosts that were copied from one image may have gateways with the same id.
+    gateways: Reports<(String, Option<IpAddr>), pb::VolumesActivity>,
+    disks: Reports<u32, pb::DiskActivity>,
+    watchers: Watchers,
+}
+
+impl Board {
+    fn lock(&self) -> MutexGuard<'_, Posted> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Service {
+    /// Takes a report, if this server leads.
+    async fn post(
+        &self,
+        method: &'static str,
+        put: impl FnOnce(&mut Posted, Instant),
+    ) -> Result<Response<pb::ActivityReceipt>, Status> {
+        self.term().await?;
+        self.serve(method, async {
+            let (mut posted, now) = (self.board.lock(), Instant::now());
+            put(&mut posted, now);
+            Ok(pb::ActivityReceipt { watched: posted.watchers.are_there(now) })
+        })
+        .await
+    }
+}
+
+#[tonic::async_trait]
+impl pb::activity_server::Activity for Service {
+    async fn report_volumes(
+        &self,
+        request: Request<pb::VolumesActivity>,
+    ) -> Result<Response<pb::ActivityReceipt>, Status> {
+        let host = request.remote_addr().map(|address| address.ip());
+        let report = request.into_inner();
+        self.post("activity.report_volumes", |posted, now| {
+            posted.gateways.put((report.gateway.clone(), host), report, now)
+        })
+        .await
+    }
+
+    async fn report_disk(
+        &self,
+        request: Request<pb::DiskActivity>,
+    ) -> Result<Response<pb::ActivityReceipt>, Status> {
+        let report = request.into_inner();
+        self.post("activity.report_disk", |posted, now| posted.disks.put(report.chunkserver_id, report, now))
+            .await
+    }
+
+    async fn top(&self, request: Request<pb::TopRequest>) -> Result<Response<pb::TopReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("activity.top", async {
+            let (context, now) = (&term.context, Instant::now());
+            let (settled, gateways, reports) = {
+                let mut posted = self.board.lock();
+                (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
+            };
+            let look = |state: &MetaState| {
+                let silent = if settled { silent(state, &gateways) } else { Vec::new() };
+                (disks(state, &context.topology(), &reports, now), silent)
+            };
+            let (disks, silent_gateways) = context.ledger.read(look).await?;
+            Ok(pb::TopReply {
+                settled,
+                disks,
+                silent_gateways,
+                ..ranked(&gateways, asked.order(), asked.limit)
+            })
+        })
+        .await
+    }
+}
+
+/// The sums of all volumes, and the first `limit` of them. Those that wait come first in every order: their figures are all 0.
+fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb::TopReply {
+    type Row<'a> = (&'a String, &'a pb::VolumeActivity);
+    let mut rows: Vec<Row<'_>> =
+        gateways.iter().flat_map(|from| from.volumes.iter().map(|volume| (&from.gateway, volume))).collect();
+    let mut reply = pb::TopReply { open_volumes: rows.len() as u32, ..Default::default() };
+    for (_, volume) in &rows {
+        reply.iops += volume.iops;
+        reply.read_bytes_per_second =
+            reply.read_bytes_per_second.saturating_add(volume.read_bytes_per_second);
+        reply.write_bytes_per_second =
+            reply.write_bytes_per_second.saturating_add(volume.write_bytes_per_second);
+    }
+    let figure = |volume: &pb::VolumeActivity| match order {
+        Order::Iops => volume.iops,
+        Order::Bandwidth => volume.read_bytes_per_second as f64 + volume.write_bytes_per_second as f64,
+        Order::Latency => volume.latency_us() as f64,
+    };
+    let compare = |(_, a): &Row<'_>, (_, b): &Row<'_>| {
+        b.waiting_ms
+            .cmp(&a.waiting_ms)
+            .then(figure(b).total_cmp(&figure(a)))
+            .then_with(|| a.name.cmp(&b.name))
+    };
+    let limit = limit.min(SHOWN_MAX) as usize;
+    if rows.len() > limit {
+        rows.select_nth_unstable_by(limit, compare);
+        rows.truncate(limit);
+    }
+    rows.sort_by(compare);
+    let shown = |(gateway, volume): Row<'_>| pb::TopVolume {
+        gateway: gateway.clone(),
+        activity: Some(volume.clone()),
+    };
+    pb::TopReply { volumes: rows.into_iter().map(shown).collect(), ..reply }
+}
+
+/// The gateways that have sessions but no report.
+fn silent(state: &MetaState, reports: &[Arc<pb::VolumesActivity>]) -> Vec<String> {
+    let heard: HashSet<&String> = reports.iter().map(|report| &report.gateway).collect();
+    let holders = state.volumes().filter_map(|volume| Some(&volume.session.as_ref()?.gateway.id));
+    holders.filter(|id| !heard.contains(id)).collect::<BTreeSet<_>>().into_iter().cloned().collect()
+}
+
+/// All chunkservers. Their space is that of the heartbeats, which older builds send too.
+fn disks(
+    state: &MetaState,
+    topology: &Topology,
+    reports: &[Arc<pb::DiskActivity>],
+    now: Instant,
+) -> Vec<pb::TopDisk> {
+    let disks = state.chunkservers().filter(|server| !server.gone).map(|server| {
+        let beat = topology.server(server.id).and_then(|known| known.report.as_ref());
+        pb::TopDisk {
+            chunkserver_id: server.id.get(),
+            address: server.address.clone().unwrap_or_default(),
+            zone: server.zone.clone(),
+            up: topology.is_up(server.id, now),
+            used_bytes: beat.map_or(0, |beat| beat.used),
+            capacity_bytes: beat.map_or(0, |beat| beat.capacity),
+            activity: reports
+                .iter()
+                .find(|report| report.chunkserver_id == server.id.get())
+                .map(|report| **report),
+        }
+    });
+    disks.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_of_all_gateways_are_ranked_and_those_that_wait_come_first() {
+        let volumes = [
+            ("many", 900.0, 10, 5, 0),
+            ("large", 20.0, 800, 7, 0),
+            ("slow", 1.0, 1, 99, 0),
+            ("waits", 0.0, 0, 0, 1000),
+        ];
+        let gateways = volumes.map(|(name, iops, write_bytes_per_second, latency, waiting_ms)| {
+            let (name, latency_us) = (name.to_owned(), Some(latency));
+            let volume = pb::VolumeActivity {
+                name,
+                iops,
+                write_bytes_per_second,
+                latency_us,
+                waiting_ms,
+                ..Default::default()
+            };
+            Arc::new(pb::VolumesActivity { gateway: volume.name.clone(), volumes: vec![volume] })
+        });
+        for (order, first) in [(Order::Iops, "many"), (Order::Bandwidth, "large"), (Order::Latency, "slow")] {
+            let reply = ranked(&gateways, order, 2);
+            assert_eq!(reply.volumes.iter().map(|it| &it.gateway).collect::<Vec<_>>(), ["waits", first]);
+            assert_eq!((reply.open_volumes, reply.iops, reply.write_bytes_per_second), (4, 921.0, 811));
+        }
+        assert_eq!(
+            [0, 4, u32::MAX].map(|limit| ranked(&gateways, Order::Iops, limit).volumes.len()),
+            [0, 4, 4]
+        );
+    }
+}

@@ -1,0 +1,30 @@
+//! What operators look at: `spline top`, and the alert rules and the dashboard in `monitoring/`.
+
+mod prometheus;
+mod rules;
+mod terminal;
+mod top;
+
+use anyhow::Context;
+use spline_harness::Export;
+use spline_harness::cluster::START_LIMIT;
+use spline_harness::nbd::{Connection, Kind};
+use std::path::PathBuf;
+
+/// The directory with the files under test.
+fn dir() -> PathBuf {
+    spline_tidy::graph::root().join("monitoring")
+}
+
+fn read(name: &str) -> anyhow::Result<String> {
+    std::fs::read_to_string(dir().join(name)).context(name.to_owned())
+}
+
+/// Starts a guest that repeats one request until its export ends.
+fn keep_busy(export: &Export, kind: Kind, bytes: u32) -> anyhow::Result<()> {
+    let mut client = Connection::open(&export.socket, &export.volume, START_LIMIT)?;
+    let data = vec![7; if kind == Kind::Write { bytes as usize } else { 0 }];
+    client.succeed(kind, 0, bytes, &data)?;
+    std::thread::spawn(move || while client.succeed(kind, 0, bytes, &data).is_ok() {});
+    Ok(())
+}
