@@ -5,7 +5,7 @@
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use spline_harness::{Cluster, Process, wait_until};
+use spline_harness::{Cluster, Process, wait_calmly};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub const MOVE_LIMIT: Duration = Duration::from_secs(240);
 /// # Errors
 /// Why it is refused.
 pub fn insist(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Value> {
-    wait_until("a command to succeed", RECOVERY_LIMIT, || cluster.spline(arguments).map(Some))
+    wait_calmly("a command to succeed", RECOVERY_LIMIT, || cluster.spline(arguments).map(Some))
 }
 
 /// Runs `spline` until it is refused with a message that contains `why`.
@@ -25,7 +25,7 @@ pub fn insist(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Value> {
 /// # Errors
 /// If it succeeds even once, or keeps giving other reasons.
 pub fn is_refused(cluster: &Cluster, arguments: &[&str], why: &str) -> anyhow::Result<()> {
-    let output = wait_until("a command to be refused", RECOVERY_LIMIT, || {
+    let output = wait_calmly("a command to be refused", RECOVERY_LIMIT, || {
         let output = cluster.command(arguments)?.output()?;
         let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success() || said.contains(why), "wanted={why:?} said={said}");
@@ -56,7 +56,7 @@ pub fn list(value: &Value) -> &[Value] {
 /// The first copyset that is not.
 pub fn wait_until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.wait_until_told()?;
-    wait_until("all copysets to be healthy", MOVE_LIMIT, || {
+    wait_calmly("all copysets to be healthy", MOVE_LIMIT, || {
         let status = cluster.spline(&["cluster", "status"])?;
         let zone = |id: &Value| {
             list(&status["chunkservers"]).iter().find(|server| server["id"] == *id)?["zone"].as_str()
@@ -80,7 +80,7 @@ pub fn wait_for_replicas(
     id: u64,
     is_wanted: impl Fn(usize) -> bool,
 ) -> anyhow::Result<()> {
-    wait_until("replicas to move", MOVE_LIMIT, || {
+    wait_calmly("replicas to move", MOVE_LIMIT, || {
         Ok(is_wanted(cluster.status()?.replicas_of(id)).then_some(()))
     })
     .with_context(|| {
@@ -106,7 +106,7 @@ pub fn pull_disk(cluster: &mut Cluster, at: usize) -> anyhow::Result<()> {
 /// If the command returns too early, or the chunkserver stays listed.
 pub fn retire(cluster: &mut Cluster, at: usize, id: u64) -> anyhow::Result<()> {
     insist(cluster, &["cluster", "drain", &id.to_string(), "--wait", &format!("{}s", MOVE_LIMIT.as_secs())])?;
-    let status = wait_until("the status", RECOVERY_LIMIT, || cluster.status().map(Some))?;
+    let status = wait_calmly("the status", RECOVERY_LIMIT, || cluster.status().map(Some))?;
     ensure!(status.replicas_of(id) == 0, "drained, but still a member: chunkserver={id} {status:?}");
     pull_disk(cluster, at)?;
     forget(cluster, id)
@@ -117,7 +117,7 @@ pub fn retire(cluster: &mut Cluster, at: usize, id: u64) -> anyhow::Result<()> {
 /// # Errors
 /// If it stays listed.
 pub fn forget(cluster: &Cluster, id: u64) -> anyhow::Result<()> {
-    wait_until("a chunkserver to be forgotten", RECOVERY_LIMIT, || {
+    wait_calmly("a chunkserver to be forgotten", RECOVERY_LIMIT, || {
         if cluster.status()?.servers.iter().all(|server| server.id != id) {
             return Ok(Some(()));
         }
@@ -137,7 +137,7 @@ pub fn maintain(
 ) -> anyhow::Result<()> {
     insist(cluster, &["cluster", "maintain", what, "--for", "30m"])?;
     // On a busy machine one may win an election again. It must then hand over again.
-    wait_until("leaders to have left", RECOVERY_LIMIT, || {
+    wait_calmly("leaders to have left", RECOVERY_LIMIT, || {
         let status = cluster.status()?;
         ensure!(
             servers.iter().all(|at| status.server(*at).is_some_and(|server| server.leaders == 0)),

@@ -15,14 +15,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Segments of the volume: enough for a quarter of an hour.
+/// Segments of the volume: enough for hours.
 const SEGMENTS: usize = 4096;
 /// Size that the export must have.
 pub const EXPORT_BYTES: u64 = (SEGMENTS as u64) << 30;
 /// Blocks of a segment, each at the start of a chunk: one for each of its copysets.
 const BLOCKS: usize = 3;
-/// Time between two segments while nobody waits for them. It limits the space that is taken.
-const PAUSE: Duration = Duration::from_millis(250);
+/// While nobody waits for segments, the time between two grows by this much with each. So a slow machine does not get ever more data to
+/// move, which would make it slower still.
+const PAUSE_STEP: Duration = Duration::from_millis(25);
 
 /// A running workload.
 pub struct SpreadLoad {
@@ -104,7 +105,7 @@ impl Spread {
             let older = random.random_range(0..end);
             self.read(&mut client, older)?;
             self.write(&mut client, older)?;
-            if hurried.recv_timeout(PAUSE) == Err(RecvTimeoutError::Disconnected) {
+            if hurried.recv_timeout(PAUSE_STEP * segment as u32) == Err(RecvTimeoutError::Disconnected) {
                 return Ok(self);
             }
         }

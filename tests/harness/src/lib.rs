@@ -52,4 +52,4 @@ pub use storage_daemon::StorageDaemon;
 pub use tempfile::tempdir;
 pub use tool::Tool;
 pub use vhost::VhostExport;
-pub use wait::wait_until;
+pub use wait::{wait_calmly, wait_until};

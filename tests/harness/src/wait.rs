@@ -12,6 +12,27 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
+    condition: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    wait(LOOK_EVERY, what, limit, condition)
+}
+
+/// Like [`wait_until`], for a condition that takes seconds and starts a process for each look.
+///
+/// # Errors
+/// As [`wait_until`].
+pub fn wait_calmly<T>(
+    what: &str,
+    limit: Duration,
+    condition: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    wait(LOOK_EVERY * 10, what, limit, condition)
+}
+
+fn wait<T>(
+    pause: Duration,
+    what: &str,
+    limit: Duration,
     mut condition: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + limit;
@@ -25,7 +46,7 @@ pub fn wait_until<T>(
             Err(error) if Instant::now() > deadline => {
                 return Err(error.context(format!("waited in vain: for={what} limit={limit:?}")));
             }
-            _ => std::thread::sleep(LOOK_EVERY),
+            _ => std::thread::sleep(pause),
         }
     }
 }

@@ -76,6 +76,7 @@ impl Rehearsal<'_> {
         self.shake("old gateway", 1)?;
         self.reload_gateway(self.new)?;
         self.shake("all new", 0)?;
+        check_all_sound(&mut self.cluster)?;
         // These would close the way back.
         is_refused(&self.cluster, &["cluster", "set", "rebuild_after=20m"], "spline cluster upgrade")?;
         let early = self.cluster.add_metadata_server()?;
@@ -93,7 +94,8 @@ impl Rehearsal<'_> {
         self.shake("back: one new chunkserver, filled by old ones", 2)?;
         self.install_chunkserver(2, self.old)?;
         self.reload_gateway(self.old)?;
-        self.shake("back: all old", 1)
+        self.shake("back: all old", 1)?;
+        check_all_sound(&mut self.cluster)
     }
 
     fn for_good(&mut self, from: u64) -> anyhow::Result<()> {
@@ -182,7 +184,6 @@ impl Rehearsal<'_> {
         self.settle()?;
         let pieces = self.cluster.metric(emptied, "spline_raft_snapshot_items_received")?;
         ensure!(pieces > 0.0, "the new disk got no data by a snapshot");
-        check_all_sound(&mut self.cluster)?;
         self.old_command_line_works()
     }
 

@@ -6,7 +6,7 @@ use rand::seq::IndexedRandom;
 use serde_json::Value;
 use spline_fault::operator::{forget, insist, list, stop, wait_for_replicas};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Process, tool, wait_until};
+use spline_harness::{Process, tool, wait_calmly};
 use std::ffi::OsStr;
 
 /// The newest backup, in the cluster's directory.
@@ -104,7 +104,7 @@ impl Stage {
     }
 
     fn wait_until_recovered(&mut self) -> anyhow::Result<()> {
-        wait_until("the restored server to know everything", RECOVERY_LIMIT, || {
+        wait_calmly("the restored server to know everything", RECOVERY_LIMIT, || {
             // Its exit status is not 0 during a recovery.
             let status: Value =
                 serde_json::from_slice(&self.cluster.command(&["cluster", "status"])?.output()?.stdout)?;

@@ -16,8 +16,6 @@ use std::time::Duration;
 
 /// Most space that the cluster may take, MiB: about 1 GiB for each disk. More means that something is never deleted.
 const SPACE_MAX: u64 = 6 << 10;
-/// Clients get new volumes after this many segments at the latest, which limits their space.
-const SEGMENTS_MAX: usize = 600;
 /// The volume with large writes and discards, which stays open all the time.
 const LARGE: &str = "large";
 
@@ -92,9 +90,6 @@ impl Stage {
         self.cluster.wait_for_metadata_group()?;
         wait_until_healthy(&self.cluster)?;
         let longest = self.clients.steady.take_waits().iter().map(|wait| wait.time).max();
-        if self.clients.spread.segments() > SEGMENTS_MAX {
-            self.change_volumes()?;
-        }
         // du fails if a file is deleted under it, but still prints the sum.
         let said = Tool::new("sh").args(["-c", "du -sm . | cut -f1"]).within(self.cluster.dir()).run()?;
         let space: u64 = said.trim().parse()?;
