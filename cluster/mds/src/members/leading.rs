@@ -37,6 +37,22 @@ fn check_address(whose: &str, address: SocketAddr, other: SocketAddr) -> Result<
     Ok(())
 }
 
+/// Refuses while older builds take part. They learn no addresses, so they would lose the leader.
+fn check_clients(context: &Context) -> Result<(), Refusal> {
+    context.ledger.peek(|state| {
+let topology = context.topology();
+let reports = state.chunkservers().filter(|server| !server.gone).filter_map(|server| topology.server(server.id)?.report.as_ref());
+let chunkservers = reports.filter(|report| report.newest_level < Level::MANAGED).count();
+let volumes = state.behind(Level::MANAGED).count();
+match state.level() >= Level::MANAGED || chunkservers + volumes == 0 {
+true => Ok(()),
+false => Err(Refusal::precondition(format!(
+"chunkservers or gateways of an older build would not find another leader; upgrade them, and run spline cluster upgrade: \
+                 chunkservers={chunkservers} open_volumes={volumes}"))),
+}
+})
+}
+
 impl Members {
     /// Gives an id to a new server.
     ///
@@ -58,6 +74,7 @@ impl Members {
         context.may_decide().await?;
         let _one = self.changing.lock().await;
         if self.roster().is_empty() {
+            check_clients(context)?;
             let config =
                 context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
             log(context, MemberCommand::Set(config.settings())).await?;
