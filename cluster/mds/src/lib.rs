@@ -195,7 +195,7 @@ async fn tick(terms: Arc<Terms>) {
         tokio::time::sleep(TICK).await;
         match terms.current().await {
             Ok(term) => term.cluster.tick().await,
-            Err(_) => terms.metrics.clear(),
+            Err(_) => terms.metrics.clear(terms.ledger.peek(state::MetaState::level)),
         }
     }
 }

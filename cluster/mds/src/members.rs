@@ -12,6 +12,7 @@ pub mod status;
 
 pub use card::Card;
 
+use crate::context::unix_ms;
 use crate::ledger::Revision;
 use crate::service::peers::Peer;
 use crate::state::members::{MEMBERS_MAX, MemberId, Roster};
@@ -198,6 +199,11 @@ impl Members {
             let others =
                 self.terms.config.join.iter().filter(|address| **address != self.address.to_string());
             wanted.extend(others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))));
+        }
+        for former in self.terms.ledger.peek(|state| state.former_members(unix_ms()).to_vec()) {
+            if former != self.address && wanted.iter().all(|(address, _)| *address != former.to_string()) {
+                wanted.push((former.to_string(), self.card_for(MemberId::default(), "")));
+            }
         }
         let addresses: BTreeSet<&String> = wanted.iter().map(|(address, _)| address).collect();
         *peers = addresses

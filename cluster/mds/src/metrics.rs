@@ -183,8 +183,8 @@ impl Metrics {
     }
 
     /// Takes back what the gauges say of the cluster, because only the leader knows it.
-    pub fn clear(&self) {
-        self.set(&Levels::default());
+    pub fn clear(&self, level: Level) {
+        self.set(&Levels { level, ..Levels::default() });
         self.chunkservers.clear();
         self.copysets.clear();
         self.writes.clear();

@@ -129,3 +129,25 @@ fn servers_that_have_all_moved_find_each_other_and_keep_their_settings() -> anyh
         Ok(())
     })
 }
+
+/// The majority was only suspended, and does not know the address of the restored server.
+#[test]
+fn servers_that_return_after_a_restore_end() -> anyhow::Result<()> {
+    with_cluster(|cluster| {
+        cluster.grow_metadata(3)?;
+        (1..3).try_for_each(|at| cluster.metadata_server(at).stop())?;
+        cluster.mds.kill9()?;
+        cluster.mds.add_arguments(&["--listen", &ports::free(1)?[0].to_string()]);
+        spline_harness::tool::run(cluster.mds.command().arg("restore").arg(cluster.metadata_dir(0)))?;
+        cluster.mds.start()?;
+        (1..3).try_for_each(|at| cluster.metadata_server(at).cont())?;
+        (1..3).try_for_each(|at| {
+            let server = cluster.metadata_server(at);
+            ensure!(
+                server.wait_for_end(RECOVERY_LIMIT)?.code() == Some(4)
+                    && server.log()?.contains("was restored")
+            );
+            Ok(())
+        })
+    })
+}

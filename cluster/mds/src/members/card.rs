@@ -77,17 +77,19 @@ impl Card {
 
     /// Whether this card ends its receiver. That has the card `own`, and its log up to `index`; `is_alone` if it has the only vote.
     pub fn dismisses(&self, own: &Self, index: u64, is_alone: bool) -> Option<Dismissal> {
-        if self.to.store != own.store || self.revision.history < own.revision.history {
-            return None;
-        }
         if self.revision.history > own.revision.history {
             return Some(Dismissal::Restored);
+        }
+        if self.to.store != own.store || self.revision.history < own.revision.history {
+            return None;
         }
         if self.to.is_removed {
             return Some(Dismissal::Removed);
         }
-        // The only voter makes all entries, so nobody can have one that it lacks.
-        (self.to.has_index > index || (is_alone && self.revision.index > index)).then_some(Dismissal::OldCopy)
+        // A later leader may have removed entries that the sender has not applied. The only voter has made all entries itself.
+        let must_have =
+            if is_alone { self.revision.index } else { self.to.has_index.min(self.revision.index) };
+        (must_have > index).then_some(Dismissal::OldCopy)
     }
 }
 
@@ -96,13 +98,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_card_for_this_directory_and_of_no_older_history_ends_it() {
+    fn only_a_newer_history_or_a_card_for_this_directory_ends_it() {
         let card = |history, to| Card {
             revision: Revision { history, index: 50 },
             to,
             ..Card::of_outsider("me".into(), ([127, 0, 0, 1], 1).into())
         };
         let own = card(5, Receiver::default());
+        let deposed = card(5, Receiver { store: "me".into(), is_removed: false, has_index: 55 });
+        assert_eq!(deposed.dismisses(&own, 51, false), None, "entries that were never committed");
         for (history, store, is_removed, has_index, is_alone, expected) in [
             (5, "me", false, 20, false, None),
             (5, "me", false, 21, false, Some(Dismissal::OldCopy)),
@@ -110,7 +114,8 @@ mod tests {
             (5, "me", true, 0, false, Some(Dismissal::Removed)),
             (6, "me", false, 0, false, Some(Dismissal::Restored)),
             (4, "me", true, 21, true, None),
-            (6, "another", true, 21, true, None),
+            (5, "another", true, 21, true, None),
+            (6, "", false, 0, false, Some(Dismissal::Restored)),
         ] {
             let heard = card(history, Receiver { store: store.into(), is_removed, has_index });
             assert_eq!(heard.dismisses(&own, 20, is_alone), expected, "{heard:?}");

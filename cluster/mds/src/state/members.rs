@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 
 /// Most metadata servers: five that vote, and replacements for three of them.
 pub const MEMBERS_MAX: usize = 8;
+/// How long servers are looked for that a restore has replaced. Their addresses may get another use.
+const FORMER_FOR_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The id of a metadata server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -92,9 +94,20 @@ impl MetaState {
         &self.counters.settings
     }
 
+    /// Where the servers were that a restore has replaced. Some may only have been cut off, and must be told to end. None once the restore
+    /// is a week old.
+    pub fn former_members(&self, now_ms: u64) -> &[SocketAddr] {
+        // The history is the time of the restore.
+        let is_recent = now_ms.saturating_sub(self.history()) < FORMER_FOR_MS;
+        if is_recent { &self.counters.former_members } else { &[] }
+    }
+
     /// Makes this the state of a single server, for a restore.
     pub fn forget_members(&mut self) {
-        self.counters.members = Roster::default();
+        let roster = std::mem::take(&mut self.counters.members);
+        if !roster.is_empty() {
+            self.counters.former_members = roster.servers.values().map(|member| member.address).collect();
+        }
         self.changed.insert(Key::Counters);
     }
 

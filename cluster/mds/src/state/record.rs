@@ -33,6 +33,9 @@ pub struct Counters {
     /// Settings that hold on all of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: crate::config::Settings,
+    /// Addresses of the metadata servers before the last restore.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_members: Vec<std::net::SocketAddr>,
     /// 0 before the first restore from a backup. Grows with each restore.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub history: u64,
