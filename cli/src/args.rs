@@ -384,16 +384,9 @@ pub enum Cluster {
         #[arg(long)]
         copysets: bool,
     },
-    /// Remove a chunkserver whose disk is lost or was replaced. Its replicas are rebuilt on other chunkservers at once, and a new disk
-    /// can use its address. If the old disk comes back, its replicas that have not been rebuilt yet are used again
-    #[command(after_help = "Example:\n  spline cluster rm 2 --lost")]
-    Rm {
-        /// The chunkserver's id, as `cluster status` shows it
-        id: u32,
-        /// Confirm that its data is lost, which the cluster can not find out by itself
-        #[arg(long, required = true)]
-        lost: bool,
-    },
+    /// Commands on disks.
+    #[command(flatten)]
+    Disks(crate::cluster::disks::Command),
     /// Check all disks: read every block, compare the replicas, and mend what is damaged. The chunkservers also do that all the time, slowly
     #[command(
         after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was mended\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"

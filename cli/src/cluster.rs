@@ -2,6 +2,7 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
+pub mod disks;
 pub mod scrub;
 pub mod settings;
 mod status;
@@ -25,7 +26,7 @@ pub struct NotServing;
 pub async fn run(command: args::Cluster, mds: &[String], output: Output) -> anyhow::Result<()> {
     match command {
         args::Cluster::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
-        args::Cluster::Rm { id, lost: _ } => lose(id, mds, output).await,
+        args::Cluster::Disks(command) => disks::run(command, mds, output).await,
         args::Cluster::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
         args::Cluster::Set { settings } => settings::run(&settings, mds, output).await,
         args::Cluster::Upgrade { force } => upgrade(force, mds, output).await,

@@ -3,6 +3,7 @@
 //! Called by the commands. Must not know how results are printed.
 
 pub mod activity;
+pub mod disks;
 pub mod members;
 pub mod recovery;
 

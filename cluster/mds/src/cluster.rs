@@ -8,6 +8,7 @@
 //! [`scrub`] follows a check of all disks, [`watch`] makes the status, [`counts`] has the metrics of heartbeats.
 
 pub mod counts;
+pub mod disks;
 pub mod orders;
 pub mod registration;
 pub mod scrub;

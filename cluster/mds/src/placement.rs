@@ -1,6 +1,6 @@
 //! Decides where replicas and chunks are stored: which chunkservers form a copyset, and which copysets hold the chunks of a segment.
 //!
-//! Called by [`crate::cluster`] (once, to create the copysets) and by [`crate::session`] (for each segment). Has no side effects: callers
+//! Called by [`crate::cluster`] and [`crate::scheduler`] (to create copysets) and by [`crate::session`] (for each segment). Has no side effects: callers
 //! pass the source of random numbers. Must never know: the state, the log, the network.
 
 use rand::{Rng, RngExt};
@@ -34,11 +34,27 @@ pub struct Shape {
 ///
 /// Returns `None` if there are fewer zones than replicas.
 pub fn plan_copysets(sites: &[Site], shape: Shape, random: &mut impl Rng) -> Option<Vec<Vec<ChunkserverId>>> {
+    plan_more_copysets(sites, &vec![1; sites.len()], [], shape, random)
+}
+
+/// Like [`plan_copysets`], beside `existing` copysets, and in proportion to the weight of each site. What a chunkserver holds already only
+/// counts for its scatter width: new data goes to the new copysets, and must not crowd on the new disks.
+pub fn plan_more_copysets<'a>(
+    sites: &[Site],
+    weights: &[usize],
+    existing: impl IntoIterator<Item = &'a [ChunkserverId]>,
+    shape: Shape,
+    random: &mut impl Rng,
+) -> Option<Vec<Vec<ChunkserverId>>> {
     let zones: BTreeSet<&str> = sites.iter().map(|site| site.zone.as_str()).collect();
     if shape.replicas == 0 || zones.len() < shape.replicas {
         return None;
     }
-    let mut plan = Plan::new(sites, shape, random);
+    let mut plan = Plan::new(sites, weights, shape, random);
+    let numbers: BTreeMap<ChunkserverId, usize> = sites.iter().map(|site| site.id).zip(0..).collect();
+    for members in existing {
+        plan.pair(members.iter().filter_map(|id| numbers.get(id).copied()).collect());
+    }
     for _ in 0..shape.copysets {
         plan.add_copyset(random)?;
     }
@@ -47,24 +63,33 @@ pub fn plan_copysets(sites: &[Site], shape: Shape, random: &mut impl Rng) -> Opt
     Some(copysets.into_iter().map(|members| members.into_iter().map(|at| sites[at].id).collect()).collect())
 }
 
+/// The load of a replica on a site of weight 1. Large, so that little is lost when it is divided by a weight.
+const REPLICA_LOAD: usize = 1 << 16;
+
 /// The plan under construction. Chunkservers are numbered by their index in `sites`.
 struct Plan<'a> {
     sites: &'a [Site],
     shape: Shape,
     /// Decides between equally loaded chunkservers. Drawn again for each copyset.
     tie: Vec<u32>,
+    weights: &'a [usize],
+    /// Planned replicas by weight, in units of [`REPLICA_LOAD`].
     load: Vec<usize>,
+    /// The groups that a further copyset can have without adding partners.
+    groups: BTreeSet<Vec<usize>>,
     partners: Vec<BTreeSet<usize>>,
     copysets: Vec<Vec<usize>>,
 }
 
 impl<'a> Plan<'a> {
-    fn new(sites: &'a [Site], shape: Shape, random: &mut impl Rng) -> Self {
+    fn new(sites: &'a [Site], weights: &'a [usize], shape: Shape, random: &mut impl Rng) -> Self {
         let count = sites.len();
         Self {
             sites,
             shape,
             tie: (0..count).map(|_| random.random()).collect(),
+            weights,
+            groups: BTreeSet::new(),
             load: vec![0; count],
             partners: vec![BTreeSet::new(); count],
             copysets: Vec::with_capacity(shape.copysets),
@@ -79,13 +104,24 @@ impl<'a> Plan<'a> {
             .complete(first, true)
             .or_else(|| self.known_group_of(first))
             .or_else(|| self.complete(first, false))?;
-        for (place, at) in members.iter().enumerate() {
-            self.load[*at] += 1;
-            let others = members.iter().enumerate().filter(|(other, _)| *other != place).map(|(_, at)| *at);
-            self.partners[*at].extend(others);
+        for at in &members {
+            self.load[*at] += REPLICA_LOAD / self.weights[*at].max(1);
         }
+        self.pair(members.clone());
         self.copysets.push(members);
         Some(())
+    }
+
+    /// Notes that these chunkservers share a copyset.
+    fn pair(&mut self, mut members: Vec<usize>) {
+        for at in &members {
+            self.partners[*at].extend(members.iter().filter(|other| *other != at));
+        }
+        let zones: BTreeSet<&str> = members.iter().map(|at| self.sites[*at].zone.as_str()).collect();
+        if members.len() == self.shape.replicas && zones.len() == members.len() {
+            members.sort_unstable();
+            self.groups.insert(members);
+        }
     }
 
     /// Completes a group around `first`: repeatedly adds the least loaded chunkserver of an unused zone. With `bounded`, respects the
@@ -106,7 +142,7 @@ impl<'a> Plan<'a> {
         let within = |at: &usize| {
             let new =
                 members.iter().filter(|other| *other != at && !self.partners[*at].contains(other)).count();
-            self.partners[*at].len() + new <= self.shape.scatter_width
+            new == 0 || self.partners[*at].len() + new <= self.shape.scatter_width
         };
         (!bounded || members.iter().all(within)).then_some(members)
     }
@@ -119,7 +155,7 @@ impl<'a> Plan<'a> {
     /// The existing group with `first` whose members have the least load.
     fn known_group_of(&self, first: usize) -> Option<Vec<usize>> {
         let load = |members: &&Vec<usize>| members.iter().map(|at| self.load[*at]).sum::<usize>();
-        self.copysets.iter().filter(|members| members.contains(&first)).min_by_key(load).cloned()
+        self.groups.iter().filter(|members| members.contains(&first)).min_by_key(load).cloned()
     }
 }
 

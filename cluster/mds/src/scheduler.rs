@@ -1,37 +1,55 @@
 //! Schedulers: functions that compute operators from a view of the cluster.
 //!
-//! Called by [`crate::cluster`] on each tick. They keep no state: operators in progress are part of the view, so a restarted metadata
-//! server continues where the old one stopped. Must never know: the log, the network, clocks.
+//! Called by [`crate::cluster`] on each tick. They keep no state: operators in progress are part of the view, so a new leader continues
+//! where the old one stopped. Must never know: the log, the network, clocks.
 //!
-//! Parts: [`replace`] rebuilds lost replicas, [`leaders`] spreads leadership, [`view`] collects what both need.
+//! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica` corrects the number and the zones of
+//! members, `create` adds copysets, `balance` evens out disks, [`leaders`] spreads leadership. They read the [`view`], and order through
+//! `round`, which has the throttles and the safety rules. `load` counts what each chunkserver holds. [`obstacle`] tells why a change has no
+//! place, [`leave`] whether chunkservers can be spared. [`memory`] adds to the view what a leader remembers of earlier rounds.
 
+mod balance;
+mod cancel;
+mod create;
 pub mod leaders;
-pub mod replace;
+pub mod leave;
+mod load;
+pub mod memory;
+pub mod obstacle;
+mod recover;
+mod replica;
+mod round;
 pub mod view;
 
+use crate::config::Config;
+use crate::state::placing::Reason;
+pub use cancel::Cause;
+use rand::Rng;
+use round::Round;
 use spline_types::{ChunkserverId, CopysetId};
 use std::time::Duration;
 pub use view::{CopysetView, ServerView, View};
 
-/// An operator: a change of a copyset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// What a scheduler orders.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operator {
-    /// Add a replica, wait until it has caught up, remove another one.
-    Replace {
+    /// Add replicas, wait until they have caught up, remove another one.
+    Change {
         /// The copyset.
         copyset: CopysetId,
-        /// The chunkserver that gets the new replica.
-        add: ChunkserverId,
+        /// The chunkservers that get a new replica.
+        add: Vec<ChunkserverId>,
         /// The chunkserver whose replica is removed.
-        remove: ChunkserverId,
+        remove: Option<ChunkserverId>,
+        /// Why.
+        reason: Reason,
     },
-    /// End a replacement whose new replica is lost.
-    Abort {
-        /// The copyset.
-        copyset: CopysetId,
-        /// The chunkserver that was to get the new replica.
-        add: ChunkserverId,
-    },
+    /// End the change of a copyset.
+    Cancel(CopysetId, Cause),
+    /// Create copysets with these members.
+    Create(Vec<Vec<ChunkserverId>>),
+    /// Let another member bootstrap a new copyset.
+    NextFounder(CopysetId),
     /// Transfer leadership to another member.
     Transfer {
         /// The copyset.
@@ -41,27 +59,72 @@ pub enum Operator {
     },
 }
 
-/// Limits of the schedulers.
+/// The settings that the schedulers follow. See [`Config`].
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most replacements and transfers at the same time, including those in the view.
+    /// Most changes and ordinary transfers at the same time, including those in the view.
     pub operators_max: usize,
     /// If a chunkserver has been silent for this long, its replicas are rebuilt on others.
     pub rebuild_after: Duration,
+    /// Members of each copyset.
+    pub replicas: usize,
+    /// With how many others a chunkserver should share copysets at most.
+    pub scatter_width: usize,
+    /// Copysets of a cluster of `initial_chunkservers`.
+    pub copysets: usize,
+    /// The chunkservers with which the cluster began.
+    pub initial_chunkservers: usize,
 }
 
-/// The operators to start now. Lost replicas come first. Leadership is spread only while nothing is rebuilt.
-pub fn plan(view: &View, limits: Limits) -> Vec<Operator> {
-    let mut operators = replace::aborts(view, limits);
-    let rebuilding = view.copysets.iter().filter(|copyset| copyset.replacing.is_some()).count();
-    let mut room = limits.operators_max.saturating_sub(rebuilding + view.transfers.len());
-    let replacements = replace::replacements(view, limits, room);
-    room -= replacements.len();
-    let is_calm = rebuilding == 0 && replacements.is_empty();
-    operators.extend(leaders::transfers(view, if is_calm { room } else { 0 }));
-    operators.extend(replacements);
-    operators
+impl From<&Config> for Limits {
+    fn from(config: &Config) -> Self {
+        Self {
+            operators_max: config.operators_max as usize,
+            rebuild_after: config.rebuild_after,
+            replicas: config.replicas as usize,
+            scatter_width: config.scatter_width as usize,
+            copysets: config.copysets as usize,
+            initial_chunkservers: config.chunkservers_needed(),
+        }
+    }
 }
 
+/// The result of one round of all schedulers.
+#[derive(Clone, Debug, Default)]
+pub struct Plan {
+    /// The operators to start now.
+    pub operators: Vec<Operator>,
+    /// Changes that are due but have no place, each with the rule that forbids it and the remedy.
+    pub obstacles: Vec<String>,
+}
+
+/// Runs all schedulers. `random` only chooses among equally good members of new copysets.
+pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
+    let mut round = Round::new(view, limits);
+    cancel::pointless(&mut round);
+    leaders::evacuate(&mut round);
+    if recover::repair(&mut round) == round::Ordered::Throttled {
+        cancel::balancing(&mut round);
+    }
+    let is_whole = view.copysets.iter().all(|copyset| view.is_whole(copyset));
+    if view.is_managed {
+        recover::drain(&mut round);
+        replica::correct(&mut round);
+        create::grow(&mut round, random);
+        if is_whole && round.operators.is_empty() {
+            balance::even_out(&mut round);
+        }
+    }
+    // Leaders rest while replicas move, or they would return to a replica that is about to be removed.
+    let is_calm = is_whole && round.operators.is_empty() && round.changes == 0;
+    if is_calm || view.is_rapid {
+        leaders::spread(&mut round, view.is_rapid);
+    }
+    let obstacles = round.obstacles.iter().map(|((reason, rule), count)| rule.tell(*reason, *count));
+    Plan { obstacles: obstacles.collect(), operators: round.operators }
+}
+
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

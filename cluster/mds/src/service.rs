@@ -6,6 +6,7 @@
 
 mod activity;
 mod cluster;
+mod disks;
 pub(crate) mod gathering;
 mod members;
 pub mod peers;
@@ -76,6 +77,7 @@ impl Service {
         let activity = pb::activity_server::ActivityServer::new(self.clone())
             .max_decoding_message_size(activity::REPORT_BYTES_MAX);
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
+        let disks = pb::disks_server::DisksServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let cluster =
             pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
@@ -85,6 +87,7 @@ impl Service {
             .add_service(Named::new(Guarded::new(activity, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(recovery, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(disks, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(cluster, &callers), id.clone(), refused))
     }

@@ -1,75 +1,111 @@
-//! Spreads leadership. A chunkserver that leads far more than its share hands over some of it, a few copysets at a time. A chunkserver that
-//! the others can not reach hands over all of it, even while replicas are rebuilt, because guests' requests wait there.
+//! Spreads leadership. A chunkserver that leads far more than its share hands over some of it, a few copysets at a time. One that is
+//! drained, maintained or out of the others' reach hands over all of it, whatever else is going on.
 
-use super::{Operator, View};
+use super::round::Round;
+use super::{CopysetView, Limits, Operator, View};
 use spline_types::ChunkserverId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most transfers at the same time. Each one delays the writes of its copyset for a round trip.
+/// Most transfers at the same time that nobody waits for. Each one delays the writes of its copyset for a round trip.
 pub const TRANSFERS_MAX: usize = 4;
-/// A chunkserver gets no leadership for this long after its start, because its replicas may still be catching up.
+/// Most transfers at the same time if guests or an operator wait: all leaders of a usual chunkserver.
+pub const RAPID_TRANSFERS_MAX: usize = 64;
+/// A chunkserver gets no work that can wait for this long after its start, because its replicas may still be catching up.
 pub const SETTLE: Duration = Duration::from_secs(10);
 
 /// The most copysets that a chunkserver may lead without a transfer, if its share is `share`.
 fn tolerated(share: f64) -> usize {
-    (share * 1.2).floor() as usize + 2
+    (share * 1.2 + ROUNDING).floor() as usize + 2
 }
 
-/// The fair share of leadership of each chunkserver that is up, in proportion to its replicas.
+/// More than the error of a sum of shares, less than any real difference between two.
+const ROUNDING: f64 = 1e-6;
+
+/// Writes that need new space might wait on a leader that is full.
+fn should_lead(view: &View, id: ChunkserverId) -> bool {
+    view.server_is(id, |server| server.takes_replicas() && !server.full)
+}
+
+/// The fair share of leadership of each chunkserver, in proportion to its replicas.
 fn shares(view: &View) -> BTreeMap<ChunkserverId, f64> {
     let mut shares = BTreeMap::new();
     for copyset in view.copysets.iter().filter(|copyset| copyset.leader.is_some()) {
-        let up: Vec<_> = copyset.members.iter().filter(|member| view.is_up(**member)).collect();
-        for member in &up {
-            *shares.entry(**member).or_insert(0.0) += 1.0 / up.len() as f64;
-        }
+        let able =
+            || copyset.members.iter().filter(|id| view.server_is(**id, |server| server.takes_replicas()));
+        let part = 1.0 / able().count() as f64;
+        able().for_each(|member| *shares.entry(*member).or_insert(0.0) += part);
     }
     shares
 }
 
-/// The transfers to start: at most `room` to spread leadership, and all those that guests wait for.
-pub fn transfers(view: &View, room: usize) -> Vec<Operator> {
-    let shares = shares(view);
-    let mut leads: BTreeMap<ChunkserverId, usize> = shares.keys().map(|id| (*id, 0)).collect();
+fn transfer(round: &mut Round, copyset: &CopysetView, from: ChunkserverId, to: ChunkserverId) {
+    round.loads.at(from).leads -= 1;
+    round.loads.at(to).leads += 1;
+    round.transfers += 1;
+    round.taken.insert(copyset.id);
+    round.operators.push(Operator::Transfer { copyset: copyset.id, to });
+}
+
+/// The best member to take over from a leader that has to go.
+fn heir(round: &Round, copyset: &CopysetView, from: ChunkserverId) -> Option<ChunkserverId> {
+    let view = round.view;
+    let others = copyset.members.iter().copied().filter(|id| *id != from && view.is_sound(copyset, *id));
+    let is_fresh = |id| view.server_is(id, |server| server.up_for < SETTLE);
+    let best =
+        others.min_by_key(|id| (!should_lead(view, *id), is_fresh(*id), round.loads.of(*id).leads, *id));
+    best.filter(|_| round.transfers < RAPID_TRANSFERS_MAX)
+}
+
+/// Orders a transfer away from `from`. Returns whether that is possible.
+pub(super) fn hand_over(round: &mut Round, copyset: &CopysetView, from: ChunkserverId) -> bool {
+    heir(round, copyset, from).map(|to| transfer(round, copyset, from, to)).is_some()
+}
+
+/// Orders the transfers that guests or an operator wait for.
+pub(super) fn evacuate(round: &mut Round) {
+    let view = round.view;
     for copyset in &view.copysets {
-        let leader = view.transfers.get(&copyset.id).copied().or(copyset.leader);
-        if let Some(leader) = leader {
-            *leads.entry(leader).or_insert(0) += 1;
+        let Some(from) = round.idle_leader(copyset) else { continue };
+        let must_go = !view.takes_part(copyset, from) || view.server_is(from, |server| server.is_maintained);
+        // Two members that are drained must not hand over to each other for ever.
+        if (must_go || view.server_is(from, |server| server.is_draining))
+            && let Some(to) = heir(round, copyset, from).filter(|to| must_go || should_lead(view, *to))
+        {
+            transfer(round, copyset, from, to);
         }
     }
-    let most = TRANSFERS_MAX.saturating_sub(view.transfers.len());
-    let fair = |id: &ChunkserverId| tolerated(shares.get(id).copied().unwrap_or(0.0));
-    let mut operators = Vec::new();
+}
+
+/// Orders transfers from chunkservers far above their share; if `is_rapid`, as long as one makes leadership more even.
+pub(super) fn spread(round: &mut Round, is_rapid: bool) {
+    let view = round.view;
+    let shares = shares(view);
+    let share = |id: ChunkserverId| shares.get(&id).copied().unwrap_or(0.0);
+    let most = if is_rapid { RAPID_TRANSFERS_MAX } else { TRANSFERS_MAX.min(round.limits.operators_max) };
     for copyset in &view.copysets {
-        let Some(from) = copyset.leader else { continue };
-        if operators.len() >= most {
+        if round.transfers >= most {
             break;
         }
-        let count = |id: &ChunkserverId| leads.get(id).copied().unwrap_or(0);
-        let is_lost = |id: &ChunkserverId| copyset.out_of_reach.contains(id) || copyset.missing.contains(id);
-        let is_due = is_lost(&from) || (operators.len() < room && count(&from) > fair(&from));
-        let is_busy = copyset.replacing.is_some() || view.transfers.contains_key(&copyset.id);
-        if is_busy || !is_due {
-            continue;
-        }
-        // Writes that need new space might wait on a leader that is full.
-        let settled = |id: &ChunkserverId| {
-            view.servers.get(id).is_some_and(|server| server.up_for >= SETTLE && !server.full)
+        let is_due = |from: &ChunkserverId| is_rapid || round.loads.of(*from).leads > tolerated(share(*from));
+        let Some(from) = round.idle_leader(copyset).filter(is_due) else { continue };
+        let excess = |id| round.loads.of(id).leads as f64 - share(id);
+        let is_fit = |id: &ChunkserverId| {
+            view.is_sound(copyset, *id)
+                && should_lead(view, *id)
+                && (is_rapid || view.server_is(*id, |server| server.up_for >= SETTLE))
         };
-        let to = copyset
-            .members
-            .iter()
-            .copied()
-            .filter(|member| *member != from && view.is_up(*member) && settled(member) && !is_lost(member))
-            .min_by_key(|member| (count(member), *member));
-        if let Some(to) = to
-            && (count(&to) + 2 <= count(&from) || is_lost(&from))
-        {
-            *leads.entry(from).or_insert(0) -= 1;
-            *leads.entry(to).or_insert(0) += 1;
-            operators.push(Operator::Transfer { copyset: copyset.id, to });
+        let to =
+            copyset.members.iter().copied().filter(is_fit).min_by(|a, b| excess(*a).total_cmp(&excess(*b)));
+        if let Some(to) = to.filter(|to| excess(from) - excess(*to) > 1.0 + ROUNDING) {
+            transfer(round, copyset, from, to);
         }
     }
-    operators
+}
+
+/// Whether no transfer is under way, and none would make leadership more even.
+pub fn are_even(view: &View, limits: Limits) -> bool {
+    let mut round = Round::new(view, limits);
+    spread(&mut round, true);
+    round.transfers == 0
 }

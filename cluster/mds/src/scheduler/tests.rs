@@ -1,214 +1,385 @@
 //! Tables: a view in, operators out.
 
+use super::memory::Memory;
+use super::view::Moving;
 use super::*;
-use crate::scheduler::view::Moving;
-use crate::topology::ServerState;
+use crate::topology::ServerState::{Down, Gone, Up};
+use Reason::{Balance, Drain, Repair, Replicas, Zone};
+use rand::SeedableRng;
+use std::time::Instant;
 
-const LIMITS: Limits = Limits { operators_max: 4, rebuild_after: Duration::from_secs(600) };
+pub(super) const GIB: u64 = 1 << 30;
+const FIRST: CopysetId = CopysetId::new(1);
 
-fn server(zone: &str, state: ServerState, silent_s: u64) -> ServerView {
-    let up_for = if state == ServerState::Up { Duration::from_secs(60) } else { Duration::ZERO };
-    let silent_for = Duration::from_secs(silent_s);
-    ServerView { zone: zone.into(), state, silent_for, up_for, full: false, free: 100, missed_by: 0 }
+/// The defaults, but no copysets are due.
+pub(super) fn limits() -> Limits {
+    Limits { copysets: 1, ..Limits::from(&Config::default()) }
 }
 
-fn id(raw: u32) -> ChunkserverId {
+pub(super) fn server(zone: &str) -> ServerView {
+    ServerView {
+        zone: zone.into(),
+        host: zone.into(),
+        state: Up,
+        silent_for: Duration::ZERO,
+        up_for: seconds(60),
+        age: seconds(60),
+        full: false,
+        capacity: 100,
+        free: 100,
+        missed_by: 0,
+        is_draining: false,
+        is_maintained: false,
+        is_old: false,
+    }
+}
+
+pub(super) fn id(raw: u32) -> ChunkserverId {
     ChunkserverId::new(raw)
 }
 
-fn copyset(raw: u32, members: &[u32], leader: Option<u32>) -> CopysetView {
-    let members = members.iter().copied().map(ChunkserverId::new).collect();
-    CopysetView {
-        id: CopysetId::new(raw),
+pub(super) fn moving(add: u32, remove: u32, reason: Reason) -> Moving {
+    Moving {
+        add: vec![id(add)],
+        remove: Some(id(remove)),
+        reason,
+        stalled_for: Duration::ZERO,
+        is_lost: false,
+        has_joined: false,
+        has_left: false,
+    }
+}
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+fn ids(raw: &[u32]) -> Vec<ChunkserverId> {
+    raw.iter().copied().map(id).collect()
+}
+
+/// One chunkserver for each letter of `zones`, and copysets on 1, 2, 3, which 1 leads.
+fn view(zones: &str, copysets: u32) -> View {
+    let copyset = |n| CopysetView {
+        id: CopysetId::new(n),
         bytes: 1,
-        members,
-        leader: leader.map(ChunkserverId::new),
-        out_of_reach: vec![],
-        missing: vec![],
-        replacing: None,
-    }
-}
-
-/// Chunkservers 1 to 4 in zones a, b, c, c; `copysets` on 1, 2, 3, led by 1, 2, 3 in turn.
-fn view(copysets: u32) -> View {
-    let zones = ["a", "b", "c", "c"];
+        members: ids(&[1, 2, 3]),
+        leader: Some(id(1)),
+        ..CopysetView::default()
+    };
     View {
-        servers: (1..).map(id).zip(zones.map(|zone| server(zone, ServerState::Up, 0))).collect(),
-        copysets: (1..=copysets).map(|n| copyset(n, &[1, 2, 3], Some(n % 3 + 1))).collect(),
-        transfers: Default::default(),
+        servers: (1..).map(id).zip(zones.chars().map(|zone| server(&zone.to_string()))).collect(),
+        copysets: (1..=copysets).map(copyset).collect(),
+        is_managed: true,
+        is_complete: true,
+        ..View::default()
     }
 }
 
-fn replace(copyset: u32, add: u32, remove: u32) -> Operator {
-    Operator::Replace { copyset: CopysetId::new(copyset), add: id(add), remove: id(remove) }
-}
-
-#[test]
-fn a_healthy_cluster_is_left_alone() {
-    assert_eq!(plan(&view(30), LIMITS), []);
-}
-
-#[test]
-fn replicas_of_a_gone_chunkserver_are_replaced_at_once_and_only_so_many() {
-    let mut view = view(30);
-    view.servers.insert(id(3), server("c", ServerState::Gone, 1));
-    view.copysets.iter_mut().for_each(|copyset| copyset.leader = Some(id(1)));
-    let expected: Vec<_> = (1..=4).map(|n| replace(n, 4, 3)).collect();
-    assert_eq!(plan(&view, LIMITS), expected);
-    for copyset in &mut view.copysets[..3] {
-        copyset.replacing = Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
+impl View {
+    fn at(&mut self, raw: u32) -> &mut ServerView {
+        self.servers.get_mut(&id(raw)).expect("exists")
     }
-    assert_eq!(plan(&view, LIMITS), [replace(4, 4, 3)]);
+
+    fn silence(&mut self, raw: u32, for_s: u64) {
+        (self.at(raw).state, self.at(raw).silent_for) = (Down, seconds(for_s));
+    }
+
+    fn under(&self, limits: Limits) -> Plan {
+        plan(self, limits, &mut rand::rngs::StdRng::seed_from_u64(1))
+    }
+
+    fn planned(&self) -> Vec<Operator> {
+        self.under(limits()).operators
+    }
+
+    #[track_caller]
+    fn is_held_up(&self, by: &str) {
+        let plan = self.under(limits());
+        assert!(plan.operators.is_empty() && plan.obstacles.concat().contains(by), "{plan:?}");
+    }
+}
+
+fn change(copyset: u32, add: &[u32], remove: impl Into<Option<u32>>, reason: Reason) -> Operator {
+    Operator::Change {
+        copyset: CopysetId::new(copyset),
+        add: ids(add),
+        remove: remove.into().map(id),
+        reason,
+    }
+}
+
+fn transfer(copyset: u32, to: u32) -> Operator {
+    Operator::Transfer { copyset: CopysetId::new(copyset), to: id(to) }
 }
 
 #[test]
-fn a_down_chunkserver_is_given_time() {
-    let mut view = view(1);
-    for (silent_s, expected) in [(599, vec![]), (600, vec![replace(1, 4, 3)])] {
-        view.servers.insert(id(3), server("c", ServerState::Down, silent_s));
-        assert_eq!(plan(&view, LIMITS), expected, "silent for {silent_s} s");
+fn a_chunkserver_takes_two_copies_and_gives_two() {
+    let mut view = view("abccc", 8);
+    view.at(3).state = Gone;
+    assert_eq!(view.planned(), [change(1, &[4], 3, Repair), change(2, &[5], 3, Repair)], "1 gives all");
+    view.copysets[4..].iter_mut().for_each(|copyset| copyset.leader = Some(id(2)));
+    assert_eq!(view.planned().len(), 4);
+    assert_eq!(view.under(Limits { operators_max: 3, ..limits() }).operators.len(), 3);
+    view.at(5).full = true;
+    view.copysets[0].change = Some(moving(4, 3, Repair));
+    assert_eq!(view.planned(), [change(2, &[4], 3, Repair)], "4 takes all");
+}
+
+#[test]
+fn a_silent_chunkserver_is_given_time_and_a_maintained_one_more() {
+    let mut view = view("abcc", 1);
+    view.silence(3, 599);
+    assert_eq!(view.planned(), []);
+    view.silence(3, 600);
+    assert_eq!(view.planned(), [change(1, &[4], 3, Repair)]);
+    view.at(3).is_maintained = true;
+    assert_eq!(view.planned(), []);
+    view.at(3).state = Gone;
+    assert_eq!(view.planned(), [change(1, &[4], 3, Repair)]);
+    view.copysets[0].leader = None;
+    assert_eq!(view.planned(), []);
+}
+
+#[test]
+fn many_silent_hosts_are_only_given_up_by_a_person() {
+    let mut view = view("abcde", 2);
+    view.copysets[1].members = ids(&[1, 2, 4]);
+    view.silence(3, 600);
+    view.silence(4, 600);
+    view.is_held_up("2 copysets can not be rebuilt, because several hosts");
+    let ways: [fn(&mut View); 3] = [
+        |view| view.at(4).host = "c".into(),
+        |view| view.at(4).state = Gone,
+        |view| view.servers.extend((6..=10).map(|raw| (id(raw), server("e")))),
+    ];
+    for way in ways {
+        let mut view = view.clone();
+        way(&mut view);
+        assert_eq!(view.planned()[0], change(1, &[5], 3, Repair));
     }
 }
 
 #[test]
 fn a_newcomer_must_be_up_have_room_and_lie_in_a_fitting_zone() {
-    let mut view = view(1);
-    view.servers.insert(id(2), server("b", ServerState::Gone, 0));
-    view.copysets[0].leader = Some(id(1));
-    assert_eq!(plan(&view, LIMITS), [], "the only spare one shares zone c with a member that stays");
-    view.servers.insert(id(5), server("b", ServerState::Down, 1));
-    assert_eq!(plan(&view, LIMITS), []);
-    view.servers.insert(id(5), ServerView { full: true, ..server("b", ServerState::Up, 0) });
-    assert_eq!(plan(&view, LIMITS), []);
-    view.servers.insert(id(5), server("b", ServerState::Up, 0));
-    assert_eq!(plan(&view, LIMITS), [replace(1, 5, 2)]);
-}
-
-#[test]
-fn newcomers_share_the_work() {
-    let mut view = view(4);
-    view.servers.insert(id(3), server("c", ServerState::Gone, 0));
-    view.servers.insert(id(5), server("d", ServerState::Up, 0));
-    view.copysets.iter_mut().for_each(|copyset| copyset.leader = Some(id(1)));
-    assert_eq!(plan(&view, LIMITS), [replace(1, 4, 3), replace(2, 5, 3), replace(3, 4, 3), replace(4, 5, 3)]);
-}
-
-#[test]
-fn a_copyset_without_a_leader_waits() {
-    let mut view = view(1);
-    view.servers.insert(id(3), server("c", ServerState::Gone, 0));
-    view.copysets[0].leader = None;
-    assert_eq!(plan(&view, LIMITS), []);
-}
-
-#[test]
-fn a_replacement_is_given_up_when_its_newcomer_is_lost_before_it_joined() {
-    let mut view = view(1);
-    view.copysets[0].replacing =
-        Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
-    view.servers.insert(id(4), server("c", ServerState::Gone, 0));
-    assert_eq!(plan(&view, LIMITS), [Operator::Abort { copyset: CopysetId::new(1), add: id(4) }]);
-    view.copysets[0].replacing =
-        Some(Moving { add: id(4), is_lost: false, has_joined: true, has_left: false });
-    assert_eq!(plan(&view, LIMITS), [], "once a voter, only the group itself can remove it");
-}
-
-#[test]
-fn a_replica_that_its_chunkserver_misses_is_replaced_there_if_no_other_zone_is_free() {
-    let mut view = view(1);
-    view.copysets[0].leader = Some(id(1));
-    view.copysets[0].missing = vec![id(2)];
-    assert_eq!(plan(&view, LIMITS), [replace(1, 2, 2)]);
-    view.copysets[0].missing = vec![id(3)];
-    view.copysets.push(copyset(2, &[1, 2, 3], Some(1)));
-    assert_eq!(plan(&view, LIMITS), [replace(1, 4, 3)], "4 holds less, in the same zone");
-}
-
-#[test]
-fn leadership_moves_only_when_far_from_fair_and_gently() {
-    let mut view = view(30);
-    // 10 each is fair, 14 is tolerated.
-    for lead in view.copysets.iter_mut().filter(|copyset| copyset.leader == Some(id(2))).take(4) {
-        lead.leader = Some(id(1));
-    }
-    assert_eq!(plan(&view, LIMITS), []);
-    view.copysets.iter_mut().for_each(|copyset| copyset.leader = Some(id(1)));
-    let planned = plan(&view, Limits { operators_max: 100, ..LIMITS });
-    let to = |n: u32, to: u32| Operator::Transfer { copyset: CopysetId::new(n), to: id(to) };
-    assert_eq!(planned, [to(1, 2), to(2, 3), to(3, 2), to(4, 3)]);
-    view.transfers = (1..=3).map(|n| (CopysetId::new(n), id(2))).collect();
-    assert_eq!(plan(&view, Limits { operators_max: 100, ..LIMITS }), [to(4, 3)]);
-}
-
-#[test]
-fn a_chunkserver_that_just_came_back_is_not_handed_leadership() {
-    let mut view = view(30);
-    view.copysets.iter_mut().for_each(|copyset| copyset.leader = Some(id(1)));
-    for raw in [2, 3] {
-        let fresh = ServerView { up_for: Duration::from_secs(9), ..server("b", ServerState::Up, 0) };
-        view.servers.insert(id(raw), fresh);
-    }
-    assert_eq!(plan(&view, LIMITS), []);
-}
-
-#[test]
-fn a_chunkserver_out_of_reach_leads_nothing() {
-    let mut view = view(3);
-    view.copysets.iter_mut().for_each(|copyset| copyset.out_of_reach = vec![id(2)]);
-    let handed_over = Operator::Transfer { copyset: CopysetId::new(1), to: id(1) };
-    assert_eq!(plan(&view, LIMITS), [handed_over]);
-    // This happens whatever else is going on.
-    view.copysets.push(copyset(4, &[1, 2, 9], Some(1)));
-    let planned = [Operator::Transfer { copyset: CopysetId::new(1), to: id(3) }, replace(4, 4, 9)];
-    assert_eq!(plan(&view, LIMITS), planned);
-    view.copysets.truncate(3);
-    view.copysets.iter_mut().for_each(|copyset| copyset.leader = Some(id(1)));
-    view.copysets.extend(
-        (4..=9).map(|n| CopysetView { out_of_reach: vec![id(2)], ..copyset(n, &[1, 2, 3], Some(1)) }),
-    );
-    let planned = plan(&view, LIMITS);
-    let to = |operator: &Operator| matches!(operator, Operator::Transfer { to, .. } if *to == id(3));
-    assert!(!planned.is_empty() && planned.iter().all(to), "{planned:?}");
-}
-
-#[test]
-fn a_full_chunkserver_is_not_handed_leadership() {
-    let mut view = view(30);
-    view.copysets.iter_mut().for_each(|copyset| copyset.leader = Some(id(1)));
-    for raw in [2, 3] {
-        view.servers.insert(id(raw), ServerView { full: true, ..server("b", ServerState::Up, 0) });
-    }
-    assert_eq!(plan(&view, LIMITS), []);
-}
-
-#[test]
-fn a_newcomer_that_fills_up_or_stays_down_is_given_up() {
-    let mut view = view(1);
-    view.copysets[0].replacing =
-        Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
-    view.servers.insert(id(4), server("c", ServerState::Down, 59));
-    assert_eq!(plan(&view, LIMITS), []);
-    for newcomer in
-        [server("c", ServerState::Down, 60), ServerView { full: true, ..server("c", ServerState::Up, 0) }]
-    {
-        view.servers.insert(id(4), newcomer);
-        assert_eq!(plan(&view, LIMITS), [Operator::Abort { copyset: CopysetId::new(1), add: id(4) }]);
-    }
+    let mut view = view("abccb", 1);
+    view.at(2).state = Gone;
+    assert_eq!(view.planned(), [change(1, &[5], 2, Repair)]);
+    view.at(5).full = true;
+    view.is_held_up("has room");
+    view.silence(5, 1);
+    view.is_held_up("a zone of its own");
 }
 
 #[test]
 fn a_newcomer_gets_only_copysets_that_fit_together() {
-    let mut view = view(4);
-    view.servers.insert(id(3), server("c", ServerState::Gone, 0));
-    for (copyset, bytes) in view.copysets.iter_mut().zip([101, 60, 41, 40]) {
-        (copyset.leader, copyset.bytes) = (Some(id(1)), bytes);
+    let mut view = view("abcc", 4);
+    view.at(3).state = Gone;
+    view.copysets.iter_mut().zip([101, 60, 41, 40]).for_each(|(copyset, bytes)| copyset.bytes = bytes);
+    assert_eq!(view.planned(), [change(2, &[4], 3, Repair), change(4, &[4], 3, Repair)]);
+    view.copysets[1].change = Some(moving(4, 3, Repair));
+    assert_eq!(view.planned(), [change(4, &[4], 3, Repair)]);
+    view.servers.insert(id(5), ServerView { free: 120, ..server("c") });
+    view.copysets.truncate(1);
+    view.copysets[0].bytes = 60;
+    assert_eq!(view.planned(), [change(1, &[5], 3, Repair)], "room for a second copy comes first");
+}
+
+#[test]
+fn a_replica_that_its_chunkserver_misses_is_replaced_there_if_no_other_zone_is_free() {
+    let mut view = view("abcc", 1);
+    view.copysets[0].missing = ids(&[2]);
+    assert_eq!(view.planned(), [change(1, &[2], 2, Repair)]);
+    view.copysets[0].missing = ids(&[3]);
+    assert_eq!(view.planned(), [change(1, &[4], 3, Repair)]);
+}
+
+#[test]
+fn a_change_is_cancelled_for_a_cause_until_its_newcomer_votes() {
+    type Event = fn(&mut View);
+    let table: [(Event, Option<Cause>); 11] = [
+        (|view| view.silence(4, 59), None),
+        (|view| view.silence(4, 60), Some(Cause::Newcomer)),
+        (|view| view.at(4).state = Gone, Some(Cause::Newcomer)),
+        (|view| view.at(4).full = true, Some(Cause::Newcomer)),
+        (|view| view.at(4).is_draining = true, Some(Cause::Newcomer)),
+        (|view| view.at(3).is_draining = false, Some(Cause::Needless)),
+        (|view| view.at(2).state = Gone, Some(Cause::Repair)),
+        (|view| view.at(3).state = Gone, None),
+        (|view| view.copysets[0].leader = Some(id(3)), Some(Cause::Unsafe)),
+        (|view| view.at(1).is_maintained = true, Some(Cause::Unsafe)),
+        (|view| [2, 4].into_iter().for_each(|raw| view.silence(raw, 5)), Some(Cause::Unsafe)),
+    ];
+    for (row, (event, cause)) in table.into_iter().enumerate() {
+        let mut view = view("abcc", 1);
+        view.at(3).is_draining = true;
+        view.copysets[0].change = Some(moving(4, 3, Drain));
+        event(&mut view);
+        assert_eq!(
+            view.planned(),
+            Vec::from_iter(cause.map(|cause| Operator::Cancel(FIRST, cause))),
+            "row {row}"
+        );
+        view.copysets[0].change = Some(Moving { has_joined: true, ..moving(4, 3, Drain) });
+        assert_eq!(view.planned(), [], "row {row}");
     }
-    assert_eq!(plan(&view, LIMITS), [replace(2, 4, 3), replace(4, 4, 3)]);
-    view.copysets[1].replacing =
-        Some(Moving { add: id(4), is_lost: false, has_joined: false, has_left: false });
-    assert_eq!(plan(&view, LIMITS), [replace(4, 4, 3)]);
-    view.servers.insert(id(5), server("c", ServerState::Up, 0));
-    view.servers.insert(id(6), ServerView { free: 120, ..server("c", ServerState::Up, 0) });
-    view.copysets = vec![CopysetView { bytes: 60, ..copyset(1, &[1, 2, 3], Some(1)) }];
-    assert_eq!(plan(&view, LIMITS), [replace(1, 6, 3)], "room for a second copy comes first");
+}
+
+#[test]
+fn a_change_without_progress_for_five_minutes_goes_elsewhere() {
+    let (mut view, mut memory, start) = (view("abccc", 1), Memory::default(), Instant::now());
+    view.at(3).state = Gone;
+    view.copysets[0].change = Some(moving(4, 3, Repair));
+    for (second, copied) in [(0, 0), (299, 0), (300, 1), (599, 1)] {
+        memory.complete(&mut view, |_| copied, start + seconds(second));
+        assert_eq!(view.planned(), [], "{second}");
+    }
+    let late = start + seconds(600);
+    memory.complete(&mut view, |_| 1, late);
+    assert_eq!(view.planned(), [Operator::Cancel(FIRST, Cause::Stalled)]);
+    memory.started(&view.planned()[0], &view, late);
+    view.copysets[0].change = None;
+    memory.complete(&mut view, |_| 1, late);
+    assert_eq!(view.planned(), [change(1, &[5], 3, Repair)]);
+}
+
+#[test]
+fn balancing_gives_its_turn_to_a_repair() {
+    let mut view = view("abcc", 3);
+    view.copysets[..2].iter_mut().for_each(|copyset| copyset.change = Some(moving(4, 3, Balance)));
+    view.copysets[2].missing = ids(&[2]);
+    assert_eq!(view.planned(), [1, 2].map(|raw| Operator::Cancel(CopysetId::new(raw), Cause::Repair)));
+}
+
+#[test]
+fn a_leader_hands_over_before_its_replica_is_drained() {
+    let mut view = view("abcd", 1);
+    view.at(1).is_draining = true;
+    view.copysets[0].lagging = ids(&[2]);
+    assert_eq!(view.planned(), [transfer(1, 3)]);
+    view.copysets[0].leader = Some(id(3));
+    assert_eq!(view.planned(), [change(1, &[4], 1, Drain)]);
+}
+
+#[test]
+fn a_healthy_replica_stays_while_the_majority_needs_it() {
+    let mut view = view("abcd", 1);
+    view.copysets[0].members = ids(&[1, 2, 3, 4]);
+    view.at(4).is_draining = true;
+    view.silence(2, 5);
+    assert_eq!(view.planned(), [change(1, &[], 4, Drain)]);
+    view.copysets[0].lagging = ids(&[3]);
+    view.is_held_up("no majority");
+    view.copysets[0].lagging.clear();
+    view.at(3).is_maintained = true;
+    view.is_held_up("no majority");
+}
+
+#[test]
+fn members_are_brought_to_the_right_number_and_zones() {
+    let mut view = view("abbc", 1);
+    assert_eq!(view.planned(), [change(1, &[4], 3, Zone)]);
+    view.copysets[0].members = ids(&[1, 2, 3, 4]);
+    assert_eq!(view.planned(), [change(1, &[], 3, Replicas)]);
+    view.copysets[0].members = ids(&[1]);
+    assert_eq!(view.planned(), [change(1, &[2, 4], None, Replicas)]);
+    view.at(1).is_old = true;
+    view.is_held_up("older build");
+    view.silence(4, 5);
+    view.is_held_up("a zone of its own");
+}
+
+#[test]
+fn copysets_are_created_if_a_fifth_is_missing() {
+    let created = |view: &View| {
+        let operators = view.under(Limits { copysets: 6, ..limits() }).operators;
+        operators
+            .iter()
+            .map(|operator| if let Operator::Create(new) = operator { new.len() } else { 0 })
+            .sum::<usize>()
+    };
+    for (zones, existing, due) in
+        [("abc", 6, 0), ("abcd", 6, 2), ("abcd", 7, 0), ("abcde", 8, 2), ("abcccc", 6, 0), ("abcabc", 6, 6)]
+    {
+        assert_eq!(created(&view(zones, existing)), due, "{zones} {existing}");
+    }
+    let mut view = view("abcdefghijkl", 6);
+    view.at(4).capacity *= 100;
+    assert_eq!(created(&view), 2 * (11 + 4) - 6);
+    view.at(5).age = seconds(29);
+    assert_eq!(created(&view), 0);
+}
+
+#[test]
+fn a_new_copyset_does_not_wait_for_a_founder_that_is_down() {
+    let mut view = view("abc", 1);
+    (view.copysets[0].is_new, view.copysets[0].leader) = (true, None);
+    assert_eq!(view.planned(), []);
+    view.silence(1, 5);
+    assert_eq!(view.planned(), [Operator::NextFounder(FIRST)]);
+}
+
+#[test]
+fn balancing_rests_while_a_replica_is_missing_or_the_level_is_old() {
+    let mut view = view("abcc", 3);
+    assert_eq!(view.planned(), [change(1, &[4], 3, Balance)]);
+    assert_eq!(View { is_managed: false, ..view.clone() }.planned(), []);
+    view.copysets[2].stopped = ids(&[2]);
+    assert_eq!(view.planned(), []);
+}
+
+#[test]
+fn leadership_moves_only_when_far_from_fair_and_gently() {
+    let mut view = view("abc", 30);
+    assert_eq!(view.planned(), [transfer(1, 2), transfer(2, 3), transfer(3, 2), transfer(4, 3)]);
+    view.transfers = (1..=3).map(|n| (CopysetId::new(n), id(2))).collect();
+    assert_eq!(view.planned(), [transfer(4, 3)]);
+    view.transfers.clear();
+    // 10 each is fair, 14 is tolerated.
+    view.copysets[14..].iter_mut().for_each(|copyset| copyset.leader = Some(id(2 + copyset.id.get() % 2)));
+    assert_eq!(view.planned(), []);
+    assert!(!leaders::are_even(&view, limits()));
+    assert_eq!(View { is_rapid: true, ..view }.planned().len(), 4);
+    assert_eq!(View { is_rapid: true, ..self::view("abc", 300) }.planned().len(), 64);
+}
+
+#[test]
+fn chunkservers_that_are_full_or_just_back_are_not_handed_leadership() {
+    let mut view = view("abc", 30);
+    (view.at(2).full, view.at(3).up_for) = (true, seconds(9));
+    assert_eq!(view.planned(), []);
+}
+
+#[test]
+fn a_chunkserver_out_of_reach_hands_over_whatever_else_is_going_on() {
+    let mut view = view("abcc", 2);
+    view.copysets[0].out_of_reach = ids(&[1, 2]);
+    view.copysets[1].members = ids(&[1, 2, 9]);
+    assert_eq!(view.planned(), [transfer(1, 3), change(2, &[4], 9, Repair)]);
+}
+
+#[test]
+fn a_drain_needs_zones_and_room() {
+    let mut view = view("abcc", 2);
+    let refusal = |view: &View, raw| leave::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
+    assert_eq!(refusal(&view, 3), "");
+    assert!(refusal(&view, 2).ends_with("zones_left=2 replicas=3"));
+    view.copysets.iter_mut().for_each(|copyset| copyset.bytes = 48);
+    assert!(refusal(&view, 3).starts_with("96 B would have to move, and 48 B of that"));
+    view.at(4).is_draining = true;
+    assert!(refusal(&view, 3).contains("zones_left=2"));
+}
+
+#[test]
+fn a_chunkserver_can_stop_when_it_leads_nothing_and_the_others_are_there() {
+    let mut view = view("abc", 1);
+    let dependent = |view: &View| leave::dependent(view, &[id(1)], seconds(1));
+    view.at(1).is_maintained = true;
+    assert_eq!((dependent(&view), view.planned()), (1, vec![transfer(1, 2)]));
+    view.copysets[0].leader = Some(id(2));
+    assert_eq!(dependent(&view), 0);
+    view.at(3).silent_for = seconds(2);
+    assert_eq!(dependent(&view), 1, "it may have been stopped a moment ago");
+    (view.at(3).silent_for, view.copysets[0].lagging) = (Duration::ZERO, ids(&[3]));
+    assert_eq!(dependent(&view), 1);
 }

@@ -1,8 +1,11 @@
 //! The input of the schedulers: replicated and soft state at one moment.
 
+use super::load::REPLICA_BYTES;
 use crate::state::MetaState;
+use crate::state::placing::Reason;
+use crate::state::record::{Chunkserver, Copyset};
 use crate::topology::{ServerState, Topology};
-use spline_types::{ChunkserverId, CopysetId};
+use spline_types::{ChunkserverId, CopysetId, Level};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -15,6 +18,12 @@ pub struct View {
     pub copysets: Vec<CopysetView>,
     /// Transfers of leadership in progress, each with its copyset and next leader.
     pub transfers: BTreeMap<CopysetId, ChunkserverId>,
+    /// The metadata can store other changes than repairs.
+    pub is_managed: bool,
+    /// All chunkservers have reported to this leader, or had the time to.
+    pub is_complete: bool,
+    /// An operator waits for leadership to be even.
+    pub is_rapid: bool,
 }
 
 /// A chunkserver at one moment.
@@ -34,10 +43,22 @@ pub struct ServerView {
     pub free: u64,
     /// How many others can not reach it.
     pub missed_by: usize,
+    /// The host in its address.
+    pub host: String,
+    /// Time since it joined the cluster.
+    pub age: Duration,
+    /// Bytes that chunks may take in all.
+    pub capacity: u64,
+    /// Its replicas are to be moved away.
+    pub is_draining: bool,
+    /// It may be stopped at any moment, and will be back.
+    pub is_maintained: bool,
+    /// Its build can only replace one replica by another.
+    pub is_old: bool,
 }
 
 /// A copyset at one moment.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct CopysetView {
     /// The copyset.
     pub id: CopysetId,
@@ -51,86 +72,195 @@ pub struct CopysetView {
     pub out_of_reach: Vec<ChunkserverId>,
     /// Members that are up, but have lost their replica.
     pub missing: Vec<ChunkserverId>,
-    /// The replacement in progress.
-    pub replacing: Option<Moving>,
+    /// Members whose replica has failed.
+    pub stopped: Vec<ChunkserverId>,
+    /// Members that are far behind the leader.
+    pub lagging: Vec<ChunkserverId>,
+    /// Chunkservers to which a copy has stalled lately.
+    pub stalled_on: Vec<ChunkserverId>,
+    /// It never had a leader.
+    pub is_new: bool,
+    /// The change in progress.
+    pub change: Option<Moving>,
 }
 
-/// A replacement. Both replicas may be on the same chunkserver, if a replica was lost there, or no other zone is free.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A change. A replica may be replaced on its own chunkserver, if it was lost there.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moving {
-    /// The chunkserver that gets the new replica.
-    pub add: ChunkserverId,
-    /// The new replica was lost, or has failed.
+    /// The chunkservers that get a new replica.
+    pub add: Vec<ChunkserverId>,
+    /// The chunkserver whose replica is removed.
+    pub remove: Option<ChunkserverId>,
+    /// Why.
+    pub reason: Reason,
+    /// Time since its last progress.
+    pub stalled_for: Duration,
+    /// A new replica was lost, or has failed.
     pub is_lost: bool,
-    /// The new replica is a member.
+    /// A new replica is a member.
     pub has_joined: bool,
     /// The old replica is no longer a member.
     pub has_left: bool,
 }
 
+impl ServerView {
+    /// Whether it is up and in normal use.
+    pub fn takes_replicas(&self) -> bool {
+        self.state == ServerState::Up && !self.is_draining && !self.is_maintained
+    }
+
+    fn of(server: &Chunkserver, topology: &Topology, now: Instant, now_ms: u64) -> Self {
+        let id = server.id;
+        // A new leader goes by the logged silence only when the chunkserver had the time to report to it.
+        let is_logged =
+            server.silent_since_ms > 0 && topology.server(id).is_none() && !topology.is_starting(now);
+        let logged =
+            Duration::from_millis(if is_logged { now_ms.saturating_sub(server.silent_since_ms) } else { 0 });
+        Self {
+            zone: server.zone.clone(),
+            host: server.address.as_deref().map_or("", host_of).to_owned(),
+            state: server_state(server.gone, topology.is_up(id, now)),
+            silent_for: topology.silent_for(id, now).max(logged),
+            up_for: topology.up_for(id, now),
+            age: Duration::from_millis(now_ms.saturating_sub(server.registered_ms))
+                .max(topology.up_for(id, now)),
+            full: if has_reported(topology, id) { topology.is_full(id) } else { server.full },
+            capacity: topology.capacity(id),
+            free: topology.free(id),
+            missed_by: topology.missed_by(id, now),
+            is_draining: server.draining,
+            is_maintained: server.maintained_until_ms > now_ms,
+            is_old: topology.newest_level(id) < Level::MANAGED,
+        }
+    }
+}
+
+impl CopysetView {
+    /// The members after a change.
+    pub fn after(&self, add: &[ChunkserverId], remove: Option<ChunkserverId>) -> Vec<ChunkserverId> {
+        let staying = self.members.iter().filter(|id| Some(**id) != remove && !add.contains(id));
+        staying.chain(add).copied().collect()
+    }
+
+    /// What a replica counts for when disks are compared, in bytes.
+    pub fn weight(&self) -> u64 {
+        self.bytes.saturating_add(REPLICA_BYTES)
+    }
+
+    fn of(id: CopysetId, copyset: &Copyset, topology: &Topology, now: Instant) -> Self {
+        let members = copyset.servers();
+        let those = |is_so: &dyn Fn(ChunkserverId) -> bool| -> Vec<_> {
+            members.iter().copied().filter(|member| is_so(*member)).collect()
+        };
+        Self {
+            id,
+            bytes: topology.bytes_of(id),
+            out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
+            missing: (copyset.replicas.iter())
+                .filter(|replica| topology.has_lost(id, **replica))
+                .map(|replica| replica.chunkserver())
+                .collect(),
+            stopped: those(&|member| topology.has_stopped(id, member)),
+            lagging: those(&|member| topology.lags(id, member)),
+            stalled_on: Vec::new(),
+            is_new: !copyset.led,
+            leader: topology.leader(id, now).map(|leader| leader.chunkserver),
+            change: copyset.change().map(|change| Moving {
+                add: change.add.iter().map(|replica| replica.chunkserver()).collect(),
+                remove: change.remove.first().map(|replica| replica.chunkserver()),
+                reason: change.reason,
+                stalled_for: Duration::ZERO,
+                is_lost: change.add.iter().any(|replica| topology.is_absent(id, *replica)),
+                has_joined: change.add.iter().any(|replica| copyset.replicas.contains(replica)),
+                has_left: change.remove.iter().any(|replica| !copyset.replicas.contains(replica)),
+            }),
+            members,
+        }
+    }
+}
+
 impl View {
-    /// Combines replicated and soft state at the time `now`.
-    pub fn of(
-        state: &MetaState,
-        topology: &Topology,
-        transfers: BTreeMap<CopysetId, ChunkserverId>,
-        now: Instant,
-    ) -> Self {
-        let servers = state.chunkservers().map(|server| {
-            let view = ServerView {
-                zone: server.zone.clone(),
-                state: server_state(server.gone, topology.is_up(server.id, now)),
-                silent_for: topology.silent_for(server.id, now),
-                up_for: topology.up_for(server.id, now),
-                full: topology.is_full(server.id),
-                free: topology.free(server.id),
-                missed_by: topology.missed_by(server.id, now),
-            };
-            (server.id, view)
-        });
-        let copysets = state.copysets().map(|(id, copyset)| {
-            let members = copyset.servers();
-            let those = |is_so: &dyn Fn(ChunkserverId) -> bool| -> Vec<_> {
-                members.iter().copied().filter(|member| is_so(*member)).collect()
-            };
-            CopysetView {
-                id,
-                bytes: topology.bytes_of(id),
-                out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
-                missing: (copyset.replicas.iter())
-                    .filter(|replica| topology.has_lost(id, **replica))
-                    .map(|replica| replica.chunkserver())
-                    .collect(),
-                leader: topology.leader(id, now).map(|leader| leader.chunkserver),
-                replacing: copyset.replacing.map(|replacing| Moving {
-                    add: replacing.add.chunkserver(),
-                    is_lost: topology.is_absent(id, replacing.add),
-                    has_joined: copyset.replicas.contains(&replacing.add),
-                    has_left: !copyset.replicas.contains(&replacing.remove),
-                }),
-                members,
-            }
-        });
-        Self { servers: servers.collect(), copysets: copysets.collect(), transfers }
+    /// Combines replicated state and reports at the time `now`, which is `now_ms` by the wall clock. Has no transfers and no stalls.
+    pub fn of(state: &MetaState, topology: &Topology, now: Instant, now_ms: u64) -> Self {
+        let are_heard = state.chunkservers().all(|server| server.gone || has_reported(topology, server.id));
+        Self {
+            servers: state
+                .chunkservers()
+                .map(|server| (server.id, ServerView::of(server, topology, now, now_ms)))
+                .collect(),
+            copysets: state
+                .copysets()
+                .map(|(id, copyset)| CopysetView::of(id, copyset, topology, now))
+                .collect(),
+            is_managed: state.format_level() >= Level::MANAGED,
+            is_complete: are_heard || !topology.is_starting(now),
+            ..Self::default()
+        }
+    }
+
+    /// A copyset by its id.
+    pub fn copyset(&self, id: CopysetId) -> Option<&CopysetView> {
+        self.copysets.get(self.copysets.binary_search_by_key(&id, |copyset| copyset.id).ok()?)
+    }
+
+    /// Whether a chunkserver is known, and has a property.
+    pub fn server_is(&self, id: ChunkserverId, is_so: impl FnOnce(&ServerView) -> bool) -> bool {
+        self.servers.get(&id).is_some_and(is_so)
     }
 
     /// Whether a chunkserver is up.
     pub fn is_up(&self, id: ChunkserverId) -> bool {
-        self.servers.get(&id).is_some_and(|server| server.state == ServerState::Up)
+        self.server_is(id, |server| server.state == ServerState::Up)
     }
 
-    /// Number of replicas on each chunkserver, including those that are being added.
-    pub fn replicas(&self) -> BTreeMap<ChunkserverId, usize> {
-        let mut counts = BTreeMap::new();
-        for copyset in &self.copysets {
-            let newcomer = copyset.replacing.map(|replacing| replacing.add);
-            let newcomer = newcomer.filter(|add| !copyset.members.contains(add));
-            for holder in copyset.members.iter().copied().chain(newcomer) {
-                *counts.entry(holder).or_insert(0) += 1;
-            }
-        }
-        counts
+    /// The zone of each of these chunkservers.
+    pub fn zones(&self, servers: &[ChunkserverId]) -> Vec<&str> {
+        servers.iter().filter_map(|id| Some(self.servers.get(id)?.zone.as_str())).collect()
     }
+
+    /// Whether a member's replica runs, and the others reach it.
+    pub fn takes_part(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+        self.is_up(id)
+            && ![&copyset.missing, &copyset.stopped, &copyset.out_of_reach]
+                .iter()
+                .any(|those| those.contains(&id))
+    }
+
+    /// Whether a majority can rely on a member: it takes part, has caught up, and is not about to be stopped.
+    pub fn is_sound(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+        self.takes_part(copyset, id)
+            && !copyset.lagging.contains(&id)
+            && self.server_is(id, |server| !server.is_maintained)
+    }
+
+    /// Whether a copyset has a leader, and all its members take part.
+    pub fn is_whole(&self, copyset: &CopysetView) -> bool {
+        copyset.leader.is_some() && copyset.members.iter().all(|id| self.takes_part(copyset, *id))
+    }
+
+    /// Whether the sound members are a majority after a change. Newcomers only vote when they have caught up.
+    pub fn keeps_majority(
+        &self,
+        copyset: &CopysetView,
+        add: &[ChunkserverId],
+        remove: Option<ChunkserverId>,
+    ) -> bool {
+        let after = copyset.after(add, remove);
+        let counts = |id: &&ChunkserverId| match add.contains(id) {
+            true => self.server_is(**id, ServerView::takes_replicas),
+            false => self.is_sound(copyset, **id),
+        };
+        2 * after.iter().filter(counts).count() > after.len()
+    }
+}
+
+fn has_reported(topology: &Topology, id: ChunkserverId) -> bool {
+    topology.server(id).is_some_and(|server| server.report.is_some())
+}
+
+/// The host in `host:port`.
+pub fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// The state of a chunkserver.

@@ -334,3 +334,6 @@ pub fn forgotten(id: ChunkserverId) -> Refusal {
         "chunkserver {id} was removed from the cluster: stop it; to use its disk again, empty its data_dir and start it"
     ))
 }
+
+#[cfg(test)]
+mod tests;

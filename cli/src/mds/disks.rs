@@ -1,0 +1,114 @@
+//! The calls of the service `Disks`.
+//!
+//! Called by [`crate::cluster::disks`]. The generated types stop here.
+
+use super::MdsClient;
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::disks_client::DisksClient;
+use std::time::Duration;
+
+/// What is to happen to chunkservers.
+#[derive(Clone, Copy, Debug)]
+pub enum Wish {
+    /// Move all replicas away.
+    Drain,
+    /// End drain and maintenance.
+    Keep,
+    /// Forget them.
+    Forget,
+    /// Give their data up.
+    Lose,
+    /// Let them be away for so many seconds.
+    Maintain(u32),
+}
+
+/// Some chunkservers.
+#[derive(Clone, Debug, Serialize)]
+pub struct Disks {
+    /// Each of them.
+    pub chunkservers: Vec<Disk>,
+    /// Changes that have no place, and why.
+    pub obstacles: Vec<String>,
+    /// The metadata server knows which chunkservers are up.
+    #[serde(skip)]
+    pub is_complete: bool,
+    /// Copysets that they lead, or that have no majority without them.
+    #[serde(skip)]
+    pub dependent: u32,
+}
+
+/// A chunkserver, and what is left on it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Disk {
+    /// Its id.
+    pub id: u32,
+    /// `host:port`.
+    pub address: String,
+    /// Its failure zone.
+    pub zone: String,
+    /// `up`, `down` or `gone`.
+    pub state: String,
+    /// Its replicas are moved away.
+    pub draining: bool,
+    /// The rest of its maintenance.
+    pub maintenance_left_ms: u64,
+    /// Number of its replicas.
+    pub replicas: u32,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Copysets that it leads.
+    pub leads: u32,
+}
+
+impl MdsClient {
+    /// The chunkservers that `what` names, or all. Others that were not heard `within` this time count as stopped.
+    pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> anyhow::Result<Disks> {
+        let heard_within_ms = within.map(|within| within.as_millis() as u64);
+        let asked = pb::LookAtDisksRequest { what: what.map(Into::into), heard_within_ms };
+        self.look(asked, |channel, request| async { DisksClient::new(channel).look(request).await })
+            .await
+            .map(disks)
+    }
+
+    /// Has a wish carried out.
+    pub async fn mark_disks(&self, wish: Wish, what: &str) -> anyhow::Result<Disks> {
+        let reply = self.change(pb::DisksRequest { what: what.into() }, |channel, request| async move {
+            let mut client = DisksClient::new(channel);
+            match wish {
+                Wish::Drain => client.drain(request).await,
+                Wish::Keep => client.keep(request).await,
+                Wish::Forget => client.forget(request).await,
+                Wish::Lose => client.lose(request).await,
+                Wish::Maintain(seconds) => {
+                    client
+                        .maintain(request.map(|asked| pb::MaintainDisksRequest { what: asked.what, seconds }))
+                        .await
+                }
+            }
+        });
+        reply.await.map(disks)
+    }
+
+    /// Has leadership spread rapidly for some seconds. Returns whether it is even.
+    pub async fn balance_leaders(&self) -> anyhow::Result<bool> {
+        let reply = self.change(pb::BalanceLeadersRequest {}, |channel, request| async {
+            DisksClient::new(channel).balance_leaders(request).await
+        });
+        Ok(reply.await?.even)
+    }
+}
+
+fn disks(reply: pb::DisksReply) -> Disks {
+    let disk = |disk| {
+        let pb::DiskState { id, address, zone, state, draining, maintenance_left_ms, replicas, bytes, leads } =
+            disk;
+        Disk { id, address, zone, state, draining, maintenance_left_ms, replicas, bytes, leads }
+    };
+    Disks {
+        chunkservers: reply.disks.into_iter().map(disk).collect(),
+        obstacles: reply.obstacles,
+        is_complete: reply.complete,
+        dependent: reply.dependent_copysets,
+    }
+}

@@ -1,0 +1,196 @@
+//! What operators do with disks: drain, keep, remove, maintain, and even out leaders.
+//!
+//! Called by [`crate::service`]. These operations only mark rows; the schedulers do the work. Must never know: generated types.
+
+use super::Cluster;
+use crate::command::{Command, Members};
+use crate::context::unix_ms;
+use crate::refusal::Refusal;
+use crate::scheduler::view::host_of;
+use crate::scheduler::{Limits, View, leaders, leave};
+use crate::state::MetaState;
+use crate::state::placing::Decision;
+use crate::state::record::Chunkserver;
+use crate::topology::ServerState;
+use spline_types::ChunkserverId;
+use std::time::{Duration, Instant};
+
+/// Longest maintenance. Data has a replica less meanwhile, so a longer absence needs a drain.
+const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
+
+/// What an operator wants for some chunkservers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wish {
+    /// Move all replicas away.
+    Drain,
+    /// End drain and maintenance.
+    Keep,
+    /// Forget them; they are empty.
+    Forget,
+    /// Rebuild their replicas now; the disks are gone.
+    Lose,
+    /// Let them be away for this long.
+    Maintain(Duration),
+}
+
+/// A chunkserver, and what is left on it.
+#[derive(Clone, Debug)]
+pub struct Disk {
+    /// Its row.
+    pub row: Chunkserver,
+    /// Up, down or gone.
+    pub state: ServerState,
+    /// Its replicas, including those that are being added.
+    pub replicas: usize,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Copysets that it leads.
+    pub leads: usize,
+}
+
+/// Some chunkservers at one moment.
+#[derive(Clone, Debug)]
+pub struct Disks {
+    /// Each of them.
+    pub disks: Vec<Disk>,
+    /// See [`View::is_complete`].
+    pub is_complete: bool,
+    /// See [`leave::dependent`].
+    pub dependent: usize,
+    /// See [`crate::scheduler::Plan::obstacles`].
+    pub obstacles: Vec<String>,
+}
+
+impl Cluster {
+    /// The chunkservers that `what` names, or all. For `within`, see [`leave::dependent`].
+    ///
+    /// # Errors
+    /// `NotFound` if it names none.
+    pub async fn disks(&self, what: Option<&str>, within: Duration) -> Result<Disks, Refusal> {
+        let look = |state: &MetaState| {
+            let ids = match what {
+                Some(what) => select(state, what)?,
+                None => state.chunkservers().map(|server| server.id).collect(),
+            };
+            let view = self.view(state, Instant::now());
+            let disk = |id: &ChunkserverId| {
+                let held = || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
+                Some(Disk {
+                    row: state.chunkserver(*id)?.clone(),
+                    state: view.servers.get(id)?.state,
+                    replicas: held().count(),
+                    bytes: held().map(|copyset| copyset.bytes).fold(0, u64::saturating_add),
+                    leads: held().filter(|copyset| copyset.leader == Some(*id)).count(),
+                })
+            };
+            Ok(Disks {
+                disks: ids.iter().filter_map(disk).collect(),
+                is_complete: view.is_complete,
+                dependent: leave::dependent(&view, &ids, within),
+                obstacles: self.plans.memory().obstacles.clone(),
+            })
+        };
+        self.context.ledger.read(look).await?
+    }
+
+    /// Carries out a wish for all chunkservers that `what` names. Returns them; forgotten ones as they were before.
+    ///
+    /// # Errors
+    /// `NotFound` if it names none; `Precondition` if the cluster can not spare them, or its level is too old; `Invalid` for a bad duration.
+    pub async fn grant(&self, wish: Wish, what: &str) -> Result<Disks, Refusal> {
+        self.context.may_decide().await?;
+        let _turn = self.plans.turn.lock().await;
+        let before = self.disks(Some(what), Duration::MAX).await?;
+        let ids: Vec<ChunkserverId> = before.disks.iter().map(|disk| disk.row.id).collect();
+        let commands = self.context.ledger.peek(|state| {
+            if wish != Wish::Lose {
+                state.require_managed("this command")?;
+            }
+            commands(wish, &ids, &self.view(state, Instant::now()), Limits::from(&self.context.config))
+        })?;
+        for command in commands {
+            self.context.ledger.propose(command).await?;
+        }
+        tracing::info!(
+            ?wish,
+            what,
+            chunkservers = ids.len(),
+            "chunkservers are marked, as an operator has asked"
+        );
+        match wish {
+            Wish::Forget => Ok(before),
+            _ => self.disks(Some(what), Duration::MAX).await,
+        }
+    }
+
+    /// Spreads leadership rapidly for the next seconds. Returns whether it is even.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn balance_leaders(&self) -> Result<bool, Refusal> {
+        self.context.may_decide().await?;
+        let now = Instant::now();
+        let view = self.context.ledger.read(|state| self.view(state, now)).await?;
+        let is_even = view.is_complete && leaders::are_even(&view, Limits::from(&self.context.config));
+        self.plans.memory().rapid_since = (!is_even).then_some(now);
+        Ok(is_even)
+    }
+}
+
+fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> Result<Vec<Command>, Refusal> {
+    let chunkservers = Members(ids.to_vec());
+    let decision = match wish {
+        Wish::Drain if ids.iter().all(|id| view.server_is(*id, |server| server.is_draining)) => {
+            return Ok(Vec::new());
+        }
+        Wish::Drain | Wish::Lose if !view.is_complete => {
+            return Err(Refusal::unavailable(
+                "this metadata server has just begun to lead, and has not heard from all chunkservers: try again in some seconds",
+            ));
+        }
+        Wish::Drain => {
+            leave::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
+            Decision::Drain(chunkservers)
+        }
+        Wish::Lose => {
+            return match ids.iter().find(|id| view.is_up(**id)) {
+                Some(id) => Err(Refusal::precondition(format!(
+                    "chunkserver {id} is up, so its disk is not lost: drain it, or name only the lost ones"
+                ))),
+                None => Ok(ids.iter().map(|id| Command::LoseChunkserver { chunkserver: *id }).collect()),
+            };
+        }
+        Wish::Keep => Decision::Keep(chunkservers),
+        Wish::Forget => Decision::Forget(chunkservers),
+        Wish::Maintain(time) if time.is_zero() || time > MAINTENANCE_MAX => {
+            return Err(Refusal::invalid(format!(
+                "a maintenance lasts from 1s to 24h; drain a chunkserver that is away for longer: for={}s",
+                time.as_secs()
+            )));
+        }
+        Wish::Maintain(time) => {
+            let now_ms = unix_ms();
+            Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }
+        }
+    };
+    Ok(vec![Command::Place(decision)])
+}
+
+/// The chunkservers that an id, a host, an address or `zone=NAME` names.
+fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> {
+    let is_meant = |server: &&Chunkserver| match (what.parse::<u32>(), what.strip_prefix("zone=")) {
+        (Ok(id), _) => server.id.get() == id,
+        (_, Some(zone)) => server.zone == zone,
+        _ => server
+            .address
+            .as_deref()
+            .is_some_and(|address| address == what || host_of(address) == what.trim_matches(['[', ']'])),
+    };
+    let ids: Vec<_> = state.chunkservers().filter(is_meant).map(|server| server.id).collect();
+    match ids.is_empty() {
+        false => Ok(ids),
+        true => Err(Refusal::not_found(format!(
+            "no such chunkserver: give an id, a host or zone=NAME as spline cluster status shows them: given={what:?}"
+        ))),
+    }
+}

@@ -1,0 +1,87 @@
+//! Judges whether the cluster can do without some chunkservers: for good (drain), or for a while (maintenance).
+
+use super::{CopysetView, Limits, View};
+use crate::topology::ServerState;
+use spline_types::{ByteSize, ChunkserverId};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A drain must leave a twentieth of each disk free, for what guests write meanwhile.
+const RESERVE_PART: u64 = 20;
+
+/// Checks that all replicas of these chunkservers, and of those that are drained already, have a place on the others.
+///
+/// # Errors
+/// What is lacking, with figures.
+pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Result<(), String> {
+    let leaves =
+        |id: &ChunkserverId| servers.contains(id) || view.server_is(*id, |server| server.is_draining);
+    if !view.copysets.iter().any(|copyset| copyset.members.iter().any(|id| servers.contains(id))) {
+        return Ok(());
+    }
+    let staying = view.servers.iter().filter(|(id, server)| !leaves(id) && server.state != ServerState::Gone);
+    let mut rooms: Vec<(&str, u64)> = staying
+        .filter(|(_, server)| {
+            server.state == ServerState::Up
+                || server.is_maintained
+                || server.silent_for < limits.rebuild_after
+        })
+        .map(|(_, server)| {
+            let room = server.free.saturating_sub(server.capacity / RESERVE_PART);
+            (server.zone.as_str(), if server.full { 0 } else { room })
+        })
+        .collect();
+    let zones = rooms.iter().map(|(zone, _)| *zone).collect::<BTreeSet<_>>().len();
+    if zones < limits.replicas {
+        return Err(format!(
+            "too few zones would be left, each replica needs its own: add a chunkserver first: zones_left={zones} replicas={}",
+            limits.replicas
+        ));
+    }
+    let mut moving: Vec<&CopysetView> =
+        view.copysets.iter().filter(|copyset| copyset.members.iter().any(leaves)).collect();
+    moving.sort_by_key(|copyset| Reverse(copyset.bytes));
+    let (mut total, mut homeless) = (0u64, 0u64);
+    for copyset in moving {
+        let kept: Vec<_> = copyset.members.iter().copied().filter(|id| !leaves(id)).collect();
+        let mut used = view.zones(&kept);
+        for _ in kept.len()..copyset.members.len().min(limits.replicas) {
+            total = total.saturating_add(copyset.bytes);
+            match rooms.iter_mut().filter(|(zone, _)| !used.contains(zone)).max_by_key(|(_, room)| *room) {
+                Some((zone, room)) if *room >= copyset.bytes => {
+                    *room -= copyset.bytes;
+                    used.push(zone);
+                }
+                _ => homeless = homeless.saturating_add(copyset.bytes),
+            }
+        }
+    }
+    match homeless {
+        0 => Ok(()),
+        _ => Err(format!(
+            "{} would have to move, and {} of that find no room in a zone that the other replicas leave free: add space first, or \
+             delete volumes",
+            ByteSize(total),
+            ByteSize(homeless)
+        )),
+    }
+}
+
+/// How many copysets would stop, or hold an election, if these chunkservers stopped now. Only members that were heard `within` this time
+/// count, because one that has just been stopped seems up for some seconds.
+pub fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> usize {
+    let depends = |copyset: &&CopysetView| {
+        let stays = |id: &&ChunkserverId| {
+            !servers.contains(id)
+                && view.is_sound(copyset, **id)
+                && view.server_is(**id, |server| server.silent_for <= within)
+        };
+        let next = view.transfers.get(&copyset.id);
+        copyset.members.iter().any(|id| servers.contains(id))
+            && (copyset.leader.is_none()
+                || copyset.leader.iter().chain(next).any(|id| servers.contains(id))
+                || 2 * copyset.members.iter().filter(stays).count() <= copyset.members.len())
+    };
+    view.copysets.iter().filter(depends).count()
+}

@@ -1,0 +1,214 @@
+//! Plays the cluster for the schedulers: operators take a random time, and every rule is checked when one starts.
+
+use super::tests::{GIB, id, limits, moving, server};
+use super::*;
+use crate::placement::{Shape, Site, plan_copysets};
+use crate::topology::ServerState;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::collections::{BTreeMap, BTreeSet};
+
+struct World {
+    view: View,
+    limits: Limits,
+    random: StdRng,
+    copies: usize,
+}
+
+impl World {
+    fn new(servers: u32, zones: u32, copysets: usize, replicas: usize, seed: u64) -> Self {
+        let limits = Limits { copysets, replicas, initial_chunkservers: servers as usize, ..limits() };
+        let view = View { is_managed: true, is_complete: true, ..View::default() };
+        let mut world = Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0 };
+        (0..servers).for_each(|number| world.join(number % zones, 10_000));
+        let sites: Vec<_> = world
+            .view
+            .servers
+            .iter()
+            .map(|(id, server)| Site { id: *id, zone: server.zone.clone() })
+            .collect();
+        let shape = Shape { copysets, replicas, scatter_width: limits.scatter_width };
+        let members = plan_copysets(&sites, shape, &mut world.random).expect("enough zones");
+        world.start(Operator::Create(members));
+        world
+            .view
+            .copysets
+            .iter_mut()
+            .for_each(|copyset| copyset.bytes = world.random.random_range(5..15) * GIB);
+        world
+    }
+
+    fn join(&mut self, zone: u32, gib: u64) {
+        let new = ServerView { capacity: gib * GIB, free: gib * GIB, ..server(&format!("z{zone}")) };
+        self.view.servers.insert(id(self.view.servers.len() as u32 + 1), new);
+    }
+
+    fn server(&mut self, raw: u32) -> &mut ServerView {
+        self.view.servers.get_mut(&id(raw)).expect("exists")
+    }
+
+    fn start(&mut self, operator: Operator) {
+        let at = |copyset: CopysetId| copyset.get() as usize - 1;
+        match operator {
+            Operator::Create(all) => {
+                for members in all {
+                    let id = CopysetId::new(self.view.copysets.len() as u32 + 1);
+                    self.view.copysets.push(CopysetView {
+                        id,
+                        leader: Some(members[0]),
+                        members,
+                        ..CopysetView::default()
+                    });
+                }
+            }
+            Operator::Change { copyset, add, remove, reason } => {
+                assert!(add.iter().all(|id| self.view.servers[id].takes_replicas()));
+                assert!(!self.view.transfers.contains_key(&copyset));
+                let copyset = &mut self.view.copysets[at(copyset)];
+                assert!(copyset.change.is_none() && copyset.leader != remove, "{copyset:?}");
+                self.copies += add.len();
+                copyset.change = Some(view::Moving { add, remove, ..moving(0, 0, reason) });
+            }
+            Operator::Cancel(copyset, _) => self.view.copysets[at(copyset)].change = None,
+            Operator::Transfer { copyset, to } => assert!(self.view.transfers.insert(copyset, to).is_none()),
+            Operator::NextFounder(_) => panic!("all have had a leader"),
+        }
+    }
+
+    /// One tick. Returns whether anything is under way.
+    fn step(&mut self) -> bool {
+        let operators = plan(&self.view, self.limits, &mut self.random).operators;
+        let mut is_busy = !operators.is_empty() || !self.view.transfers.is_empty();
+        operators.into_iter().for_each(|operator| self.start(operator));
+        let mut copies = BTreeMap::<_, usize>::new();
+        for copyset in &mut self.view.copysets {
+            for add in copyset.change.iter().flat_map(|change| &change.add) {
+                *copies.entry(("takes", Some(*add))).or_default() += 1;
+                *copies.entry(("gives", copyset.leader)).or_default() += 1;
+            }
+            is_busy |= copyset.change.is_some();
+            if self.random.random_bool(0.5) {
+                copyset.leader = self.view.transfers.remove(&copyset.id).or(copyset.leader);
+                if let Some(change) = copyset.change.take() {
+                    copyset.members = copyset.after(&change.add, change.remove);
+                }
+            }
+        }
+        assert!(copies.values().all(|count| *count <= 2), "{copies:?}");
+        is_busy
+    }
+
+    /// Runs until all is done. Returns how many copies were made.
+    fn settle(&mut self) -> usize {
+        assert!((0..2000).any(|_| !self.step()), "the schedulers do not come to rest");
+        for copyset in &self.view.copysets {
+            assert_eq!(
+                BTreeSet::from_iter(self.view.zones(&copyset.members)).len(),
+                self.limits.replicas,
+                "{copyset:?}"
+            );
+            assert_eq!(copyset.members.len(), self.limits.replicas);
+            assert!(copyset.members.iter().all(|id| self.view.servers[id].takes_replicas()), "{copyset:?}");
+        }
+        std::mem::take(&mut self.copies)
+    }
+
+    fn lose(&mut self, raw: u32) {
+        self.server(raw).state = ServerState::Gone;
+        for copyset in self.view.copysets.iter_mut().filter(|copyset| copyset.leader == Some(id(raw))) {
+            copyset.leader = copyset.members.iter().copied().find(|member| *member != id(raw));
+        }
+    }
+
+    fn held(&self, id: ChunkserverId) -> impl Iterator<Item = &CopysetView> {
+        self.view.copysets.iter().filter(move |copyset| copyset.members.contains(&id))
+    }
+
+    fn assert_even(&self) {
+        let used = self.view.servers.iter().filter(|(_, server)| server.takes_replicas());
+        let mut fills: Vec<u64> = used
+            .map(|(id, server)| {
+                self.held(*id).map(CopysetView::weight).sum::<u64>() / (server.capacity / 10_000)
+            })
+            .collect();
+        fills.sort_unstable();
+        assert!(fills[0] * 100 >= fills[fills.len() - 1] * 88, "{fills:?}");
+    }
+}
+
+#[test]
+fn a_cluster_that_grows_drains_and_loses_disks_becomes_even_without_detours() {
+    for seed in 0..4 {
+        let mut world = World::new(3, 3, 60, 3, seed);
+        assert_eq!(world.settle(), 0);
+        [(3, 10_000), (4, 15_000), (5, 5_000), (0, 10_000)]
+            .into_iter()
+            .for_each(|(zone, gib)| world.join(zone, gib));
+        let copies = world.settle();
+        assert_eq!(world.view.copysets.len(), 140);
+        world.assert_even();
+        assert!(copies <= 180 * 4 / 7 + 10, "the new disks' share, and little more: copies={copies}");
+        let held = world.held(id(1)).count();
+        world.server(1).is_draining = true;
+        assert!((held..held * 5 / 4).contains(&world.settle()));
+        world.assert_even();
+        world.lose(2);
+        world.settle();
+        world.assert_even();
+    }
+}
+
+#[test]
+fn sizes_that_waver_move_nothing_back_and_forth() {
+    let mut world = World::new(4, 4, 6, 3, 1);
+    world.view.copysets.iter_mut().for_each(|copyset| copyset.bytes = 0);
+    for _ in 0..200 {
+        for server in world.view.servers.values_mut() {
+            server.capacity = world.random.random_range(9_700..10_300) * GIB;
+        }
+        assert!(!world.step(), "18 replicas on 4 disks are as even as they can be");
+    }
+}
+
+#[test]
+fn single_replicas_are_balanced_drained_tripled_and_thinned_out_again() {
+    for seed in 0..4 {
+        let mut world = World::new(1, 1, 60, 1, seed);
+        (1..3).for_each(|zone| world.join(zone, 10_000));
+        assert!(world.settle() <= 44);
+        world.assert_even();
+        world.server(1).is_draining = true;
+        world.settle();
+        (world.server(1).is_draining, world.limits.replicas) = (false, 3);
+        assert_eq!(world.settle(), 120);
+        world.limits.replicas = 1;
+        world.settle();
+        world.assert_even();
+    }
+}
+
+#[test]
+fn growth_keeps_the_scatter_width_nearly() {
+    let mut world = World::new(24, 3, 320, 3, 1);
+    (0..9).for_each(|number| world.join(number % 3, 10_000));
+    world.settle();
+    world.assert_even();
+    let width = |id: &ChunkserverId| {
+        world.held(*id).flat_map(|copyset| &copyset.members).collect::<BTreeSet<_>>().len() - 1
+    };
+    let widths: Vec<usize> = world.view.servers.keys().map(width).collect();
+    assert!(widths.iter().all(|width| *width <= 16), "12 are configured, 22 are possible: {widths:?}");
+}
+
+#[test]
+fn the_largest_cluster_is_planned_within_the_throttles() {
+    let mut world = World::new(100, 5, 10_000, 3, 1);
+    world.lose(1);
+    world.server(2).is_draining = true;
+    for _ in 0..3 {
+        world.step();
+    }
+    assert!((16..=48).contains(&world.copies), "{}", world.copies);
+    let mut changes = world.view.copysets.iter().filter_map(|copyset| copyset.change.as_ref());
+    assert!(changes.any(|change| change.reason == Reason::Repair));
+}

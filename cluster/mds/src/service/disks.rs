@@ -1,0 +1,79 @@
+//! The service `Disks`: operators drain, maintain and remove chunkservers.
+
+use super::Service;
+use crate::cluster::disks::{Disk, Disks, Wish};
+use crate::context::unix_ms;
+use spline_rpc::mds as pb;
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+
+type Reply = Result<Response<pb::DisksReply>, Status>;
+
+#[tonic::async_trait]
+impl pb::disks_server::Disks for Service {
+    async fn look(&self, request: Request<pb::LookAtDisksRequest>) -> Reply {
+        let term = self.term().await?;
+        let asked = request.into_inner();
+        let within = asked.heard_within_ms.map_or(Duration::MAX, Duration::from_millis);
+        self.serve("disks.look", async { term.cluster.disks(asked.what.as_deref(), within).await.map(reply) })
+            .await
+    }
+
+    async fn drain(&self, request: Request<pb::DisksRequest>) -> Reply {
+        self.grant("disks.drain", Wish::Drain, &request.into_inner().what).await
+    }
+
+    async fn keep(&self, request: Request<pb::DisksRequest>) -> Reply {
+        self.grant("disks.keep", Wish::Keep, &request.into_inner().what).await
+    }
+
+    async fn forget(&self, request: Request<pb::DisksRequest>) -> Reply {
+        self.grant("disks.forget", Wish::Forget, &request.into_inner().what).await
+    }
+
+    async fn lose(&self, request: Request<pb::DisksRequest>) -> Reply {
+        self.grant("disks.lose", Wish::Lose, &request.into_inner().what).await
+    }
+
+    async fn maintain(&self, request: Request<pb::MaintainDisksRequest>) -> Reply {
+        let asked = request.into_inner();
+        self.grant("disks.maintain", Wish::Maintain(Duration::from_secs(asked.seconds.into())), &asked.what)
+            .await
+    }
+
+    async fn balance_leaders(
+        &self,
+        _: Request<pb::BalanceLeadersRequest>,
+    ) -> Result<Response<pb::BalanceLeadersReply>, Status> {
+        let term = self.term().await?;
+        let balance = async { Ok(pb::BalanceLeadersReply { even: term.cluster.balance_leaders().await? }) };
+        self.serve("disks.balance_leaders", balance).await
+    }
+}
+
+impl Service {
+    async fn grant(&self, method: &'static str, wish: Wish, what: &str) -> Reply {
+        let term = self.term().await?;
+        self.serve(method, async { term.cluster.grant(wish, what).await.map(reply) }).await
+    }
+}
+
+fn reply(disks: Disks) -> pb::DisksReply {
+    let disk = |Disk { row, state, replicas, bytes, leads }| pb::DiskState {
+        id: row.id.get(),
+        address: row.address.unwrap_or_default(),
+        zone: row.zone,
+        state: state.name().to_owned(),
+        draining: row.draining,
+        maintenance_left_ms: row.maintained_until_ms.saturating_sub(unix_ms()),
+        replicas: replicas as u32,
+        bytes,
+        leads: leads as u32,
+    };
+    pb::DisksReply {
+        disks: disks.disks.into_iter().map(disk).collect(),
+        complete: disks.is_complete,
+        dependent_copysets: disks.dependent as u32,
+        obstacles: disks.obstacles,
+    }
+}
