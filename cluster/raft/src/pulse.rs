@@ -212,19 +212,25 @@ fn stand(host: &HostState, member: &Member, now: Moment, due: Moment, voters: &[
     if voters == [member.node] {
         return stand_alone(member, now);
     }
-    let mut up = 1;
-    for peer in
-        voters.iter().filter(|voter| **voter != member.node).map(|voter| host.peers.peer(voter.host()))
-    {
-        up += usize::from(peer.is_up());
+    let mut up = BTreeSet::from([member.node.0]);
+    for voter in voters.iter().filter(|voter| **voter != member.node) {
+        let peer = host.peers.peer(voter.host());
+        up.extend(peer.is_up().then_some(voter.0));
         peer.warm();
     }
-    if now >= due && up * 2 > voters.len() && may_retry(member, now) {
+    let can_win =
+        is_majority(&up, member.raft.borrow_watched().membership_config.membership().get_joint_config());
+    if now >= due && can_win && may_retry(member, now) {
         let pause = if candidate { member.timing.election_min } else { RETRY };
         set_retry(member, now + pause + RANK_STEP * rank(member, voters));
         tracing::debug!(group = %member.id, candidate, "standing for election");
         campaign(member, true);
     }
+}
+
+/// Whether `up` is a majority of each set of voters. There are two sets while the members change.
+fn is_majority(up: &BTreeSet<u64>, configs: &[BTreeSet<u64>]) -> bool {
+    configs.iter().all(|voters| 2 * voters.intersection(up).count() > voters.len())
 }
 
 fn stand_alone(member: &Member, now: Moment) {

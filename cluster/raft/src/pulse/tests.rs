@@ -80,3 +80,11 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
     assert_eq!(group.propose(LogCommand::default()).await, Err(ProposeError::Stopped));
     host.shutdown().await;
 }
+
+#[test]
+fn a_half_changed_group_needs_a_majority_of_each_set_and_not_of_their_union() {
+    let replacing = [[1, 2, 3].into(), [1, 2, 4].into()];
+    assert!(super::is_majority(&[1, 2].into(), &replacing));
+    assert!(!super::is_majority(&[1, 3].into(), &replacing));
+    assert!(!super::is_majority(&[2, 3].into(), &[[1].into(), [1, 2, 3].into()]));
+}
