@@ -553,6 +553,7 @@ fn report_of(id: CopysetId, copyset: &Copyset, reclaims: Option<&BTreeSet<Volume
         id,
         replica: ReplicaId::from_raw(copyset.group().node().0),
         leader: status.role == Role::Leader,
+        led_by: status.leader.map(chunkserver_of),
         term: status.term,
         applied: index(status.applied),
         log_end: index(status.last_log),

@@ -66,6 +66,8 @@ pub struct CopysetReport {
     pub lost: bool,
     /// Whether this replica leads.
     pub leader: bool,
+    /// The chunkserver that leads in this term, if it is known.
+    pub led_by: Option<ChunkserverId>,
     /// Raft's term.
     pub term: u64,
     /// Index of the last applied entry.

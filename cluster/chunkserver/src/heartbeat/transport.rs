@@ -215,6 +215,7 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
     pb::CopysetReport {
         id: report.id.get(),
         leader: report.leader,
+        led_by: report.led_by.map_or(0, ChunkserverId::get),
         term: report.term,
         applied_index: report.applied,
         log_end_index: report.log_end,

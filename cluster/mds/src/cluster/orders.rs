@@ -147,6 +147,14 @@ pub fn orders(
         orders.reclaims.extend(state.deletions_in(copyset).map(|volume| (copyset, volume)).take(room));
     }
     let removed = topology.held(id).filter(|(copyset, held)| {
+        if orders
+            .assignments
+            .binary_search_by_key(&(*copyset, held.replica), |own| (own.copyset, own.replica))
+            .is_ok()
+        {
+            return false;
+        }
+        orders.rows += 1;
         let learners = topology.leader(*copyset, now).and_then(|leader| leader.learners.as_deref());
         let row = state.copyset(*copyset).zip(learners);
         row.is_some_and(|(row, learners)| row.has_removed(held.replica, learners))

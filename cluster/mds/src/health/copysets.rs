@@ -81,6 +81,9 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
     let Some(bytes) = survey.left.get(&Goal::Rebuild).copied() else {
         let unplanned = down.iter().filter(|id| scene.maintained_for(**id).is_zero());
         return match unplanned.map(|id| scene.silent_for(*id)).max() {
+            Some(silence) if silence < scene.config.down_after => {
+                "this metadata server has just started and has not heard from the others yet".to_owned()
+            }
             Some(silence) => format!(
                 "start what is down, or they are rebuilt in {}",
                 span(scene.config.rebuild_after.saturating_sub(silence))

@@ -240,6 +240,7 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         replica,
         lost: report.lost,
         leader: report.leader,
+        led_by: (report.led_by > 0).then(|| ChunkserverId::new(report.led_by)),
         term: report.term,
         applied: report.applied_index,
         members: ids(report.members),

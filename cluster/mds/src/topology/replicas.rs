@@ -91,8 +91,7 @@ impl Topology {
         }
         if !report.leader {
             if known.is_some_and(|leader| leader.chunkserver == id) {
-                self.leaders.remove(&copyset);
-                self.resigned.insert(copyset, now);
+                self.resign(copyset, report.led_by.filter(|next| *next != id), term, now);
             }
             return;
         }
@@ -113,6 +112,15 @@ impl Topology {
             Leader { chunkserver: id, term, learners, voters, applied, awaiting_snapshot, copied },
         );
         self.resigned.remove(&copyset);
+    }
+
+    /// A leader has ceased to lead. If it knows its successor, the copyset does not seem to be without one until that reports.
+    fn resign(&mut self, copyset: CopysetId, next: Option<ChunkserverId>, term: u64, now: Instant) {
+        if let Some((old, chunkserver)) = self.leaders.remove(&copyset).zip(next) {
+            self.leaders.insert(copyset, Leader { chunkserver, term, learners: None, copied: None, ..old });
+        } else {
+            self.resigned.insert(copyset, now);
+        }
     }
 
     /// Whether the member of a copyset on this chunkserver awaits a snapshot, is far behind its leader, or has not caught up since it

@@ -56,6 +56,8 @@ pub struct ReplicaReport {
     pub lost: bool,
     /// The replica leads the copyset.
     pub leader: bool,
+    /// The chunkserver that leads in its term, if it knows.
+    pub led_by: Option<ChunkserverId>,
     /// Its raft term.
     pub term: u64,
     /// Its applied index.

@@ -112,3 +112,16 @@ fn a_copy_makes_progress_by_bytes_sent_or_entries_applied() {
     assert!(moves(None, 5, 20), "with an older leader there is no better sign");
     assert!(!moves(None, 5, 20));
 }
+
+#[test]
+fn a_leader_that_has_handed_over_names_its_successor() {
+    let now = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, now);
+    topology.report(id(1), heartbeat(true, 1, 0), now);
+    topology.report(id(2), heartbeat(false, 1, 0), now);
+    let mut follows = heartbeat(false, 2, 0);
+    follows.replicas[0].led_by = Some(id(2));
+    topology.report(id(1), follows, now);
+    let leader = topology.leader(COPYSET, now).expect("known");
+    assert_eq!((leader.chunkserver, leader.term, &leader.learners), (id(2), 2, &None));
+}
