@@ -312,6 +312,7 @@ impl Heartbeat {
                 }
                 Err(error) => {
                     let error = format!("{error:#}");
+                    memory.absent.insert(id, (replica, Standing::Stopped));
                     return tracing::error!(copyset = %id, error, "assigned replica could not be created");
                 }
             },

@@ -13,7 +13,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
 /// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders; also while it takes part in a change,
-/// which takes several heartbeats.
+/// which takes several heartbeats. Not during the copy: that may take hours, and the leader reports its end at once.
 pub const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long after its start a chunkserver may report so often. Copysets without a leader by then will not get one soon.
 const BUSY_LIMIT: Duration = Duration::from_secs(30);
@@ -128,7 +128,7 @@ pub fn orders(
             let members = row.holders().collect();
             orders.assignments.push(Assignment { copyset, replica, joins, members, bootstrap: !row.led });
             waiting |= leader.is_none();
-            is_changing |= joins && leader.is_some();
+            is_changing |= joins && leader.is_some() && !topology.is_copying(copyset);
         }
         if leader != Some(id) {
             continue;
@@ -138,7 +138,7 @@ pub fn orders(
             orders.usage_wanted.push(copyset);
         }
         if let Some(change) = row.change() {
-            is_changing = true;
+            is_changing |= !topology.is_copying(copyset);
             orders.changes.push(MemberChange { copyset, add: change.add, remove: change.remove });
         } else if let Some(to) = transfers.get(&copyset) {
             orders.transfers.push((copyset, *to));

@@ -161,7 +161,7 @@ impl CopysetView {
                 .map(|replica| replica.chunkserver())
                 .collect(),
             stopped: those(&|member| topology.has_stopped(id, member)),
-            lagging: those(&|member| topology.lags(id, member)),
+            lagging: those(&|member| topology.may_lag(id, member)),
             stalled_on: Vec::new(),
             is_new: !copyset.led,
             leader: topology.leader(id, now).map(|leader| leader.chunkserver),

@@ -48,6 +48,10 @@ impl Pace {
         Self { standing, mark: Some(if applied >= mark { (leaders, now) } else { (mark, since) }) }
     }
 
+    pub(super) fn is_level(self) -> bool {
+        self.standing == Standing::Level
+    }
+
     pub(super) fn is_behind(self) -> bool {
         self.standing == Standing::Behind
     }

@@ -10,6 +10,11 @@ use std::time::{Duration, Instant};
 /// A member lags if it is so long behind its leader: longer than a busy disk stalls. Twice `down_after` counts if that is more, because
 /// reports may then be rare.
 const LAG_LIMIT: Duration = Duration::from_secs(10);
+/// A new replica that has got the copyset's bytes so often is not getting on: its copy fails and begins again. One that writes outrun
+/// needs at most three times the bytes.
+const COPIES_MAX: u64 = 4;
+/// Smaller copysets count as this large for that, because pieces are sent whole.
+const COPY_BYTES_MIN: u64 = 256 << 20;
 
 /// The leader of a copyset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +53,8 @@ pub(super) struct Copies {
     steps: u64,
     /// Bytes that were sent to the replicas that are being filled now.
     bytes: u64,
+    /// The replica that was added last, and the bytes that were sent since.
+    newest: (ReplicaId, u64),
 }
 
 impl Topology {
@@ -58,8 +65,11 @@ impl Topology {
         let mut held = Vec::with_capacity(heartbeat.replicas.len());
         for report in std::mem::take(&mut heartbeat.replicas) {
             let ReplicaReport { copyset, replica, stopped, lost, applied, .. } = report;
-            if !lost {
+            if !lost && !stopped {
                 self.report_role(id, report, now);
+            } else if self.leaders.get(&copyset).is_some_and(|leader| leader.is(replica)) {
+                // A replica that does not run knows no term.
+                self.resign(copyset, None, 0, now);
             }
             let before = self.held_of(copyset, id).find(|held| held.replica == replica);
             // An older build does not say that it has restarted, but it applies its log again.
@@ -101,7 +111,12 @@ impl Topology {
         let sent = copied.zip(counted).map_or(0, |(now, before)| now.saturating_sub(before));
         let is_over = !members.is_empty() && learners.is_empty() && awaiting_snapshot.is_empty();
         let copies = self.copies.entry(copyset).or_default();
-        copies.steps += u64::from(sent > 0);
+        if let Some(added) = learners.iter().max().filter(|added| **added > copies.newest.0) {
+            copies.newest = (*added, 0);
+        }
+        copies.newest.1 = copies.newest.1.saturating_add(sent);
+        let is_in_vain = copies.newest.1 / COPIES_MAX > self.usage.of_copyset(copyset).max(COPY_BYTES_MIN);
+        copies.steps += u64::from(sent > 0 && !is_in_vain);
         copies.bytes = if is_over { 0 } else { copies.bytes.saturating_add(sent) };
         let (voters, learners) = match members.is_empty() {
             true => (known.map(|leader| leader.voters.clone()).unwrap_or_default(), None),
@@ -130,6 +145,17 @@ impl Topology {
         // A process learns from its first answer which replicas it lacks.
         is_behind.unwrap_or_else(|| self.last_report(id).is_some_and(|report| report.is_first))
             || self.awaits_snapshot(copyset, id)
+    }
+
+    /// Like [`Topology::lags`], but also true while the member has not shown this metadata leader that it keeps up. For decisions that
+    /// rely on the member.
+    pub fn may_lag(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
+        self.lags(copyset, id) || self.held_of(copyset, id).any(|held| !held.pace.is_level())
+    }
+
+    /// Whether some replica of a copyset is being sent a snapshot, or needs one.
+    pub fn is_copying(&self, copyset: CopysetId) -> bool {
+        self.leaders.get(&copyset).is_some_and(|leader| !leader.awaiting_snapshot.is_empty())
     }
 
     /// Whether the replica on this chunkserver can acknowledge nothing until it has a snapshot.
@@ -179,6 +205,12 @@ impl Topology {
 }
 
 impl Leader {
+    /// Whether this is the leading replica, and not an earlier one on the same chunkserver.
+    fn is(&self, replica: ReplicaId) -> bool {
+        replica.chunkserver() == self.chunkserver
+            && (self.voters.is_empty() || self.voters.contains(&replica))
+    }
+
     /// The pace of a replica that has reported.
     fn judge(&self, pace: Pace, replica: ReplicaId, applied: u64, limit: Duration, now: Instant) -> Pace {
         if !self.voters.is_empty() && !self.voters.contains(&replica) {

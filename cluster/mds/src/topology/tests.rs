@@ -111,6 +111,8 @@ fn a_copy_makes_progress_by_bytes_sent_or_entries_applied() {
     assert!(moves(Some(200), 5, 10));
     assert!(moves(None, 5, 20), "with an older leader there is no better sign");
     assert!(!moves(None, 5, 20));
+    moves(Some(0), 5, 20);
+    assert!(!moves(Some(2 << 30), 5, 20), "the copy begins again and again");
 }
 
 #[test]
@@ -124,4 +126,29 @@ fn a_leader_that_has_handed_over_names_its_successor() {
     topology.report(id(1), follows, now);
     let leader = topology.leader(COPYSET, now).expect("known");
     assert_eq!((leader.chunkserver, leader.term, &leader.learners), (id(2), 2, &None));
+}
+
+#[test]
+fn nothing_relies_on_an_unproven_member_or_on_a_leader_that_has_lost_its_replica() {
+    let now = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, now);
+    let at = |server, applied| {
+        let mut heartbeat = heartbeat(server == 1, 1, 0);
+        (heartbeat.replicas[0].replica, heartbeat.replicas[0].applied) =
+            (ReplicaId::new(id(server), 0), applied);
+        heartbeat
+    };
+    topology.report(id(1), at(1, 900), now);
+    topology.report(id(2), at(2, 5), now);
+    assert!(topology.may_lag(COPYSET, id(2)) && !topology.lags(COPYSET, id(2)));
+    topology.report(id(2), at(2, 900), now);
+    assert!(!topology.may_lag(COPYSET, id(2)));
+    let lost = ReplicaReport {
+        copyset: COPYSET,
+        replica: ReplicaId::new(id(1), 0),
+        lost: true,
+        ..ReplicaReport::default()
+    };
+    topology.report(id(1), Heartbeat { replicas: vec![lost], ..Heartbeat::default() }, now);
+    assert_eq!(topology.leader(COPYSET, now), None);
 }
