@@ -118,8 +118,8 @@ impl Recovery {
             (false, _) => format!("the leaders of copysets {}", named(&copysets)),
         };
         Some(format!(
-            "the metadata was restored; {effect} for {awaited}: start all chunkservers, with this build; if their disks are lost, run \
-             spline mds accept-loss"
+            "the metadata was restored; {effect} for {awaited}: start all chunkservers, with this build, because older ones do not \
+             answer; if their disks are lost, run spline mds accept-loss"
         ))
     }
 }

@@ -10,6 +10,7 @@ use crate::state::MetaState;
 use crate::store::Store;
 use crate::{Config, TABLES, dump, members};
 use anyhow::{Context, bail, ensure};
+use spline_types::Level;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -68,6 +69,12 @@ pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> 
     };
     state.format_level().is_known().map_err(anyhow::Error::msg)?;
     require_dead(&state, config).await?;
+    if state.format_level() < Level::MANAGED {
+        tracing::warn!(
+            "the copy is from before the cluster was upgraded: the previous build can not start on the restored data_dir, and no volume \
+             opens until the chunkservers run this build"
+        );
+    }
     state.forget_members();
     state.begin_recovery(unix_ms());
     install(&state, dir)

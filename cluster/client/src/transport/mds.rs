@@ -16,7 +16,7 @@ use place::Place;
 use seen::{Revision, Seen};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
-use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat};
+use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
@@ -100,8 +100,12 @@ impl Mds {
             history,
             revision,
         };
+        // If the first answer is lost, a second call finds another session than `newest`, and would be refused as fenced.
+        let repeat = if newest.is_some() { Repeat::Never } else { Repeat::Harmless };
         let (from, reply) = self
-            .ask("open", request, |channel, request| async move { sessions(channel).open(request).await })
+            .ask_as(repeat, "open", request, |channel, request| async move {
+                sessions(channel).open(request).await
+            })
             .await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
         let opened =
@@ -253,13 +257,27 @@ impl Mds {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        self.ask_as(Repeat::Harmless, call, message, send).await
+    }
+
+    async fn ask_as<M: Clone, T, F>(
+        &self,
+        repeat: Repeat,
+        call: &'static str,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<(Source, T), MetaError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let cluster = self.home.id();
-        let asked = self
-            .leader
-            .ask(Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless }, message, send)
-            .await;
+        let asked = self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
         let (outcome, answer) = match asked {
             Ok(Answered { message, address, cluster }) => ("ok", Ok((Source { address, cluster }, message))),
+            Err(Failure::Refused { address, status }) if is_passing(&status) => (
+                "unreachable",
+                Err(MetaError::Unreachable { tried: format!("{address}: {}", cause_of(&status)) }),
+            ),
             Err(Failure::Refused { address, status }) => ("refused", Err(refused(&address, &status))),
             Err(Failure::Unreachable { tried }) => ("unreachable", Err(MetaError::Unreachable { tried })),
             Err(Failure::OtherCluster { address, other }) => {

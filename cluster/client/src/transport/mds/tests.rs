@@ -106,6 +106,9 @@ impl pb::sessions_server::Sessions for Server {
         &self,
         _: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
+        if *self.cluster.lock().expect("test") == Some("deposed") {
+            return Err(Status::unavailable("the outcome is unknown"));
+        }
         let volume = pb::Volume { id: 3, size_bytes: 1 << 30, block_size: 512, ..Default::default() };
         let reply =
             pb::OpenSessionReply { volume: Some(volume), epoch: 1, run_since: 1, ..Default::default() };
@@ -165,6 +168,15 @@ async fn open(mds: &Mds) {
 
 async fn state(mds: &Mds) -> Result<SessionState, MetaError> {
     mds.renew("g", &[SESSION]).await.map(|(mut renewal, _)| renewal.sessions.remove(0).state)
+}
+
+#[tokio::test]
+async fn the_open_of_a_reload_is_not_repeated_if_its_outcome_is_unknown() {
+    let mds = mds(&[&Server::start(Some("deposed")).await.1, &Server::start(Some("full")).await.1]);
+    let reload = OpenOptions { newest: Some(SESSION.1), ..OpenOptions::default() };
+    let error = mds.open(&"disk".parse().expect("a name"), "g", reload).await.expect_err("asked once");
+    assert!(matches!(error, MetaError::Unreachable { .. }), "{error}");
+    open(&mds).await;
 }
 
 #[tokio::test]
