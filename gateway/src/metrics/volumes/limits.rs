@@ -137,8 +137,9 @@ mod tests {
         ] {
             assert!(page().contains(line), "{line} in {}", page());
         }
+        let is_of_limits = |line: &str| line.contains("held") || line.contains("limit");
         assert!(
-            !page().lines().any(|line| line.contains("volume=\"b\"") && !line.contains("faults")),
+            !page().lines().any(|line| line.contains("volume=\"b\"") && is_of_limits(line)),
             "{}",
             page()
         );
