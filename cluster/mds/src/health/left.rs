@@ -32,6 +32,10 @@ impl Speeds {
             let samples = self.0.entry(*goal).or_default();
             samples.retain(|(at, _)| now.saturating_duration_since(*at) <= WINDOW);
             samples.push_back((now, *bytes));
+            // The wait before the first copy says nothing of its speed.
+            if samples.iter().is_sorted_by_key(|(_, bytes)| bytes) {
+                samples.drain(..samples.len() - 1);
+            }
         }
     }
 
@@ -67,5 +71,6 @@ mod tests {
         assert_eq!(left(20, 2000), Some(400), "another disk is lost");
         assert_eq!(left(80, 1940), Some(1940));
         assert_eq!(left(140, 1940), None, "it stands still");
+        assert_eq!((left(170, 1940), left(180, 970)), (None, Some(10)), "the wait does not count");
     }
 }
