@@ -18,6 +18,9 @@ use std::time::{Duration, Instant};
 const COPYSETS_PER_USE: usize = 100;
 /// Copysets in a list beyond those that its uses take, to leave a choice of leaders.
 const SPARE: usize = 32;
+/// Draining servers are avoided only if one of so many copysets is without them. Segments never move to other copysets, so a few would
+/// stay too large and too busy for good.
+const UNDRAINED_ONE_OF: usize = 10;
 /// Oldest list that is used. Leaders and capacities change with heartbeats.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -82,7 +85,7 @@ impl Disk {
         Self {
             is_full: report.map_or(row.full, |report| report.full) && !row.gone,
             is_draining: row.draining,
-            is_up: is_awaited || topology.is_up(row.id, now),
+            is_up: topology.is_up(row.id, now),
             is_awaited,
         }
     }
@@ -118,24 +121,48 @@ impl Shortlist {
     }
 }
 
-/// The copysets without a full member. Of these, those with a leader if there are any; and of these, those without a draining member.
+/// How sure it is that a copyset serves.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Serves {
+    /// Nothing says so.
+    Unlikely,
+    /// It did under the previous leader of the metadata. Its servers may have died with that one.
+    Presumed,
+    /// Its leader has reported, or a majority while the leader is still awaited.
+    Reported,
+}
+
+/// The copysets without a full member that serve most surely. Of these, those without a draining member if there are enough.
 fn slots(state: &MetaState, topology: &Topology, disks: &Disks, now: Instant) -> Vec<Slot> {
     let shares = shares(state, topology);
     let judge = |(copyset, row): (CopysetId, &Copyset)| {
         let servers = || row.replicas.iter().map(|replica| replica.chunkserver());
         let members = || servers().filter_map(|id| disks.get(&id));
         let leader = topology.leader(copyset, now).map(|leader| leader.chunkserver);
-        let has_majority = || 2 * members().filter(|disk| disk.is_up).count() > row.replicas.len();
-        let is_led = leader.is_some() || (row.led && members().any(|disk| disk.is_awaited) && has_majority());
-        let merit = (is_led, !members().any(|disk| disk.is_draining));
+        let is_awaited = row.led && members().any(|disk| disk.is_awaited);
+        let most = |are: fn(&&Disk) -> bool| 2 * members().filter(are).count() > row.replicas.len();
+        let serves = match leader {
+            Some(_) => Serves::Reported,
+            None if is_awaited && most(|disk| disk.is_up) => Serves::Reported,
+            None if is_awaited && most(|disk| disk.is_up || disk.is_awaited) => Serves::Presumed,
+            None => Serves::Unlikely,
+        };
+        let drains = members().any(|disk| disk.is_draining);
         let weight = servers().filter_map(|id| shares.get(&id).copied()).min().unwrap_or(1);
-        members()
-            .all(|disk| !disk.is_full)
-            .then_some((merit, Slot { copyset, leader, weight, chunks: row.chunks }))
+        members().all(|disk| !disk.is_full).then_some((
+            serves,
+            drains,
+            Slot { copyset, leader, weight, chunks: row.chunks },
+        ))
     };
-    let judged: Vec<_> = state.copysets().filter_map(judge).collect();
-    let best = judged.iter().map(|(merit, _)| *merit).max();
-    judged.into_iter().filter(|(merit, _)| Some(*merit) == best).map(|(_, slot)| slot).collect()
+    let mut judged: Vec<_> = state.copysets().filter_map(judge).collect();
+    let best = judged.iter().map(|(serves, ..)| *serves).max();
+    judged.retain(|(serves, ..)| Some(*serves) == best);
+    let undrained = judged.iter().filter(|(_, drains, _)| !drains).count();
+    if undrained >= SEGMENT_COPYSETS.max(judged.len() / UNDRAINED_ONE_OF) {
+        judged.retain(|(_, drains, _)| !drains);
+    }
+    judged.into_iter().map(|(.., slot)| slot).collect()
 }
 
 /// The bytes that each chunkserver has for one replica; not 0. One that has not reported is taken to have the median.
@@ -166,13 +193,17 @@ mod tests {
 
     impl Lab {
         fn new(fields: [&str; 2]) -> Self {
+            Self::with(fields, 1..=1000)
+        }
+
+        fn with(fields: [&str; 2], copysets: impl Iterator<Item = u32>) -> Self {
             let servers = (1..).zip(fields).map(|(id, more)| {
                 let row = format!(
                     r#"{{"id":{id},"store_uuid":"u","zone":"z","gone":false,"registered_ms":1{more}}}"#
                 );
                 (Key::Chunkserver(ChunkserverId::new(id)), row.into())
             });
-            let copysets = (1..=1000).map(|id| {
+            let copysets = copysets.map(|id| {
                 let row = format!(r#"{{"members":[{}],"led":true,"term":1,"index":1}}"#, id % 2 + 1);
                 (Key::Copyset(CopysetId::new(id)), row.into())
             });
@@ -225,15 +256,19 @@ mod tests {
     }
 
     #[test]
-    fn a_report_counts_at_once_and_the_first_reporter_does_not_get_everything() {
+    fn a_few_copysets_do_not_get_everything_during_a_drain() {
+        let lab = Lab::with([DRAINING, ""], (1..=1000).filter(|id| id % 2 == 0 || *id < 10));
+        assert!(lab.chosen().contains(&1));
+    }
+
+    #[test]
+    fn a_report_counts_at_once_and_more_than_a_row() {
         let mut lab = Lab::new([FULL, ""]);
+        assert_eq!(lab.chosen(), [2]);
         lab.first_reports(false);
-        assert_eq!(lab.chosen(), [1, 2]);
+        assert_eq!(lab.chosen(), [1], "the other one may be dead");
         lab.first_reports(true);
         assert_eq!(lab.chosen(), [2]);
-        lab.now += Duration::from_secs(5);
-        lab.first_reports(false);
-        assert_eq!(lab.chosen(), [1], "the other one has had its time");
     }
 
     #[test]
