@@ -10,6 +10,9 @@ use spline_harness::{Cluster, Export, Shape};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+/// As many as a chunkserver takes at once. Each move waits about a second for its order, so replicas should be large, as on a real disk.
+const COPYSETS: u32 = 2;
+
 /// They run at the same time, on the volume that moves.
 const GUESTS: [Workload; 2] = [
     Workload { name: "read", rw: "randread", block_bytes: 4096, depth: 1 },
@@ -57,8 +60,12 @@ fn row(name: &str, pairs: impl Iterator<Item = (f64, f64)>) -> String {
 }
 
 fn drain(config: &'static str, guests: &[Workload], span: u64, watched: Duration) -> anyhow::Result<Drained> {
-    let mut cluster =
-        Cluster::start_as(&Shape { default_times: true, chunkserver_config: config, ..Shape::default() })?;
+    let mut cluster = Cluster::start_as(&Shape {
+        default_times: true,
+        copysets: Some(COPYSETS),
+        chunkserver_config: config,
+        ..Shape::default()
+    })?;
     cluster.create_volume("bench", &span.to_string())?;
     let export = cluster.export("bench", false)?;
     fio::fill(&export.uri(), &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 }, span)?;
