@@ -19,7 +19,7 @@ use crate::state::MetaState;
 use crate::state::recovery::{Claim, Step};
 use census::{Census, Holdings, Loss, Missing};
 use spline_types::{CopysetId, VolumeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,6 +29,9 @@ use tokio::sync::Notify;
 const GRACE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
 /// How long an open waits for the census of its volume. Gateways give a call 3 s, and chunkservers ask for work each second.
 const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
+/// An open relies on a census that began at most so long ago, because the volume's gateway may have written since. Enough for the
+/// census of a large cluster and the next attempt to open.
+const RECOUNT_LIFE: Duration = Duration::from_secs(10);
 /// Most ids that a warning names.
 const NAMED_MAX: usize = 8;
 
@@ -55,6 +58,18 @@ struct Round {
     only: Vec<VolumeId>,
     /// Those that wait for the next round.
     next: BTreeSet<VolumeId>,
+    begun: Option<Instant>,
+    /// Volumes of earlier rounds, and when these began.
+    counted: BTreeMap<VolumeId, Instant>,
+}
+
+impl Round {
+    fn end(&mut self) {
+        let Self { only, next, begun, mut counted, .. } = std::mem::take(self);
+        counted.retain(|_, begun| begun.elapsed() < RECOUNT_LIFE);
+        counted.extend(only.into_iter().filter_map(|volume| Some((volume, begun?))));
+        (self.next, self.counted) = (next, counted);
+    }
 }
 
 /// The soft state of a recovery.
@@ -79,9 +94,18 @@ impl Recovery {
         let mut round = self.round.lock().unwrap_or_else(PoisonError::into_inner);
         if round.number == 0 && (state.is_recovering() || !round.next.is_empty()) {
             round.number = rand::random::<u64>().max(1);
+            round.begun = Some(Instant::now());
             round.only = std::mem::take(&mut round.next).into_iter().collect();
         }
         round
+    }
+
+    /// Whether a volume was counted so recently that it may be opened.
+    pub fn has_counted(&self, state: &MetaState, volume: VolumeId, now: Instant) -> bool {
+        self.round(state)
+            .counted
+            .get(&volume)
+            .is_some_and(|begun| now.saturating_duration_since(*begun) < RECOUNT_LIFE)
     }
 
     /// Reads the census while the rows may be out of date; `None` afterwards.
@@ -251,7 +275,7 @@ async fn conclude_complete(context: Arc<Context>, number: u64) {
 async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Result<(), Refusal> {
     let steps = context.ledger.peek(|state| {
         let round = context.recovery.round(state);
-        (round.number == number).then(|| round.census.conclude(state, &round.only, context.config.replicas))
+        (round.number == number).then(|| round.census.conclude(state, context.config.replicas))
     });
     let Some(steps) = steps else { return Ok(()) };
     for step in given_up.into_iter().chain(steps) {
@@ -269,7 +293,7 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
                 tracing::info!(volumes, "chunks are counted before the first opening after the restore")
             }
         }
-        *round = Round { next: std::mem::take(&mut round.next), ..Round::default() };
+        round.end();
     });
     context.recovery.concluded.notify_waiters();
     Ok(())

@@ -96,7 +96,8 @@ impl Sessions {
             may_resume(&volume, resumes.filter(is_on_record))?;
             follows(&volume, newest.filter(is_on_record))?;
             self.may_open(&volume, gateway, force)?;
-            if is_unheard {
+            let has_counted = |state: &_| self.context.recovery.has_counted(state, volume.id, Instant::now());
+            if is_unheard && !self.context.ledger.peek(has_counted) {
                 recovery::recount(&self.context, volume.id).await?;
                 continue;
             }

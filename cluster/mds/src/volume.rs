@@ -100,9 +100,11 @@ impl Volumes {
     /// `NotFound`.
     pub async fn get(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
         let row = self.context.ledger.read(|state| {
-            state.volume_named(name).map(|volume| (volume.clone(), state.segment_count(volume.id)))
+            let row = state.volume_named(name).map(|volume| (volume.clone(), state.segment_count(volume.id)));
+            // A restored copy may only not know it yet.
+            row.ok_or_else(|| state.require_recovered().err().unwrap_or_else(|| no_such_volume(name)))
         });
-        let row = row.await?.ok_or_else(|| no_such_volume(name))?;
+        let row = row.await??;
         self.complete(vec![row]).pop().ok_or_else(|| no_such_volume(name))
     }
 

@@ -270,6 +270,7 @@ fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Re
     })?;
     wait_for_warning(&cluster, "recovering", true)?;
     is_refused(cluster.create_volume("new", "1G"), "was restored")?;
+    is_refused(cluster.spline(&["volume", "info", "disk"]), "was restored")?;
     ensure!(cluster.spline(&["mds", "accept-loss", "--yes"])?["accepted"] == true);
     wait_for_warning(&cluster, "recovering", false)?;
     cluster.create_volume("new", "1G")?;

@@ -34,8 +34,13 @@ impl Catalogue {
         std::fs::read(dir.join(FILE)).ok().and_then(decode).unwrap_or_default()
     }
 
-    /// Replaces the file durably.
+    /// Replaces the file durably. The last catalogue before a restore may know more than the copy that was restored, so it stays as
+    /// `catalogue.HISTORY`, without the head: that is a backup.
     pub(super) fn save(&self, dir: &Path) -> std::io::Result<()> {
+        let before = Self::load(dir);
+        if before.revision.history < self.revision.history && !before.data.is_empty() {
+            replace_file(dir, &format!("{FILE}.{}", before.revision.history), &before.data)?;
+        }
         let mut bytes = Vec::new();
         bytes.put_u32_le(VERSIONS.at(Level::FIRST));
         bytes.put_u64_le(self.revision.history);
@@ -49,6 +54,18 @@ impl Catalogue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_one_before_a_restore_stays() {
+        let dir = tempfile::tempdir().expect("directory");
+        for (history, data) in [(0, "a"), (0, "b"), (7, "c"), (7, "d")] {
+            Catalogue { revision: Revision { history, revision: 1 }, data: data.into() }
+                .save(dir.path())
+                .expect("saved");
+        }
+        assert_eq!(std::fs::read(dir.path().join("catalogue.0")).expect("kept"), b"b");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("listed").count(), 2);
+    }
 
     #[test]
     fn golden_bytes_and_a_damaged_head() {

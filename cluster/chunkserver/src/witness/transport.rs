@@ -101,6 +101,7 @@ fn inventory(Inventory { copyset, is_complete, status, volumes, deleted }: Inven
     pb::Inventory {
         copyset: copyset.get(),
         complete: is_complete,
+        joint: status.is_joint,
         term,
         index,
         members: status.voters.iter().map(|node| node.0).collect(),

@@ -36,6 +36,8 @@ pub(super) struct Cache(tokio::sync::Mutex<Option<(Catalogue, Instant)>>);
 /// # Errors
 /// `Unavailable`, also from an old copy. `Internal` if the tables can not be read.
 pub async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
+    // An old copy must not replace a good backup.
+    context.may_decide().await?;
     dump(context, |_| true).await
 }
 

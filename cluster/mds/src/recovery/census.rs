@@ -36,6 +36,8 @@ pub struct Inventory {
     pub group: Group,
     /// It comes from the leader, so no acknowledged write is missing. Others help if the leader never answers.
     pub is_complete: bool,
+    /// Its voters are the old and the new ones of a change.
+    pub is_joint: bool,
     /// Volumes, each with its newest epoch, and by segment a bit for each chunk with data.
     pub volumes: Vec<(VolumeId, Epoch, BTreeMap<u32, u64>)>,
     /// Volumes that were deleted.
@@ -87,6 +89,7 @@ pub struct Census {
     /// Copysets whose leaders have answered, and their numbers of voters.
     answered: BTreeMap<CopysetId, usize>,
     last_number: u32,
+    most_voters: Option<u32>,
     volumes: BTreeMap<VolumeId, Stored>,
     deleted: BTreeSet<VolumeId>,
 }
@@ -135,7 +138,7 @@ impl Census {
             *self.held.entry(*copyset).or_default() |= was_led;
             self.last_number = self.last_number.max(replica.number());
         }
-        for Inventory { group, is_complete, volumes, deleted } in holdings.inventories {
+        for Inventory { group, is_complete, is_joint, volumes, deleted } in holdings.inventories {
             self.last_number =
                 group.members.iter().map(|member| member.number()).fold(self.last_number, u32::max);
             self.deleted.extend(deleted);
@@ -152,6 +155,7 @@ impl Census {
                 }
             }
             if is_complete {
+                self.most_voters = self.most_voters.max((!is_joint).then_some(group.members.len() as u32));
                 self.answered.insert(group.copyset, group.members.len());
             }
         }
@@ -180,13 +184,11 @@ impl Census {
             && self.volumes.get(&volume).is_none_or(|stored| stored.epoch <= epoch)
     }
 
-    /// The number of replicas that most copysets have, if the schedulers must use it in place of `wanted`. A stored setting is only raised,
-    /// because copysets may still be on their way to it.
+    /// The most replicas that a copyset has, if the schedulers must use that in place of `wanted`. A stored setting is only raised, because
+    /// copysets may still be on their way to it.
     fn replicas(&self, state: &MetaState, wanted: u32) -> Option<u32> {
-        let mut counts: Vec<u32> = self.answered.values().map(|count| *count as u32).collect();
-        counts.sort_unstable();
-        let usual = counts.get(counts.len().saturating_sub(1) / 2).copied()?.clamp(1, REPLICAS_MAX);
-        (usual > wanted || (usual < wanted && !state.settings().contains_key("replicas"))).then_some(usual)
+        let most = self.most_voters?.clamp(1, REPLICAS_MAX);
+        (most > wanted || (most < wanted && !state.settings().contains_key("replicas"))).then_some(most)
     }
 
     /// Who has not answered yet.
@@ -214,9 +216,8 @@ impl Census {
         Missing { copysets: copysets.into_iter().collect(), servers }
     }
 
-    /// The steps that end the census. `only` are the volumes that it is about, unless it is the first one after the restore.
-    /// `replicas` is the setting in effect.
-    pub fn conclude(&self, state: &MetaState, only: &[VolumeId], replicas: u32) -> Vec<Step> {
+    /// The steps that end the census. `replicas` is the setting in effect.
+    pub fn conclude(&self, state: &MetaState, replicas: u32) -> Vec<Step> {
         let (mut steps, mut batch, mut items) = (Vec::new(), Vec::new(), 0);
         for found in self.volumes.iter().flat_map(|(id, stored)| stored.found(state, *id)) {
             items += found.segments.len().max(1);
@@ -231,7 +232,6 @@ impl Census {
         let exists = |id: &VolumeId| state.volume(*id).is_some() || self.volumes.contains_key(id);
         let deleted: Vec<_> = self.deleted.iter().copied().filter(exists).collect();
         steps.extend(deleted.chunks(STEP_ITEMS).map(|some| Step::Deleted(some.to_vec())));
-        steps.extend(only.chunks(STEP_ITEMS).map(|some| Step::Counted(some.to_vec())));
         steps.extend(state.is_recovering().then(|| self.end(state, replicas)));
         steps
     }
@@ -254,7 +254,7 @@ impl Census {
     pub fn loss(&self, before: &MetaState, only: &[VolumeId]) -> Loss {
         let missing = self.missing(before);
         let mut state = before.clone();
-        for step in self.conclude(before, &[], REPLICAS_MAX) {
+        for step in self.conclude(before, REPLICAS_MAX) {
             // The real attempt reports a refusal.
             let _ = state.apply(&Command::Recover { step, now_ms: 0 });
         }

@@ -45,6 +45,7 @@ fn leader(copyset: u32, data: &[Data]) -> Holdings {
         inventories: vec![Inventory {
             group,
             is_complete: true,
+            is_joint: false,
             volumes: data.iter().map(stored).collect(),
             deleted: Vec::new(),
         }],
@@ -114,11 +115,8 @@ impl Rig {
         self.census.add(holdings);
     }
 
-    fn conclude(&mut self, only: &[VolumeId]) {
-        std::mem::take(&mut self.census)
-            .conclude(&self.state, only, 1)
-            .into_iter()
-            .for_each(|step| self.log(step));
+    fn conclude(&mut self) {
+        std::mem::take(&mut self.census).conclude(&self.state, 1).into_iter().for_each(|step| self.log(step));
     }
 
     fn volume(&self, id: u64) -> &Volume {
@@ -163,7 +161,7 @@ proptest! {
             let here = (0..64).filter(|chunk| truth[*chunk] == moment).fold(0, |bits, chunk| bits | 1 << chunk);
             match moment {
                 1..=4 => rig.hear(leader(moment, &[(volume, 7, 1, written & here)])),
-                5 => rig.conclude(&[]),
+                5 => rig.conclude(),
                 _ => {}
             }
         }
@@ -181,7 +179,7 @@ fn nothing_opens_before_the_end_and_then_above_every_epoch() {
     let mut rig = Rig::new();
     rig.hear(leader(1, &[(2, 1 << 50, 0, 1)]));
     assert_eq!(rig.open(2), Err(RefusalKind::Unavailable));
-    rig.conclude(&[]);
+    rig.conclude();
     assert_eq!(rig.open(2), Ok(Answer::Epoch(Epoch::new((1 << 50) + (1 << 20) + 1))));
 }
 
@@ -195,7 +193,7 @@ fn members_and_chunkservers_follow_the_leaders() {
     stale.inventories[0].is_complete = false;
     rig.hear(stale);
     rig.hear(leader(7, &[]));
-    rig.conclude(&[]);
+    rig.conclude();
     assert_eq!(rig.state.settings()["replicas"], "3", "the setting of the backup would remove two");
     for id in [1, 7] {
         let row = rig.state.copyset(CopysetId::new(id)).expect("exists");
@@ -232,7 +230,7 @@ fn a_deletion_that_one_copyset_knows_reaches_all() {
     rig.hear(first);
     rig.hear(leader(2, &[(2, 6, 1, 1), (3, 7, 0, 1), (4, 8, 4, 1)]));
     rig.log(testimony(1, 3, "deleted-before", &[1]));
-    rig.conclude(&[]);
+    rig.conclude();
     rig.log(testimony(3, 7, "deleted-after", &[1]));
     assert_eq!((rig.names(), rig.volume(4).size), (vec!["found-4"], 5 * SEGMENT_BYTES));
     assert_eq!(rig.state.deletions().filter(|(_, left)| left.remaining.contains_key(&2)).count(), 2);
@@ -254,7 +252,7 @@ fn only_the_newest_session_counts() {
     assert!(!vouches(&rig, 6), "no copyset has answered");
     rig.hear(leader(1, &[(2, 7, 2, 1)]));
     assert!(!vouches(&rig, 6) && vouches(&rig, 7));
-    rig.conclude(&[]);
+    rig.conclude();
     rig.log(testimony(2, 6, "a", &[1]));
     assert_eq!((rig.volume(2).session.is_some(), rig.state.segment_count(VolumeId::new(2))), (false, 3));
 }
@@ -264,11 +262,11 @@ fn an_unheard_writer_is_counted_again_and_is_too_late_after_an_open() {
     let mut rig = Rig::new();
     rig.hear(leader(1, &[(2, 6, 1, 0b01)]));
     rig.hear(leader(2, &[]));
-    rig.conclude(&[]);
+    rig.conclude();
     assert_eq!((rig.volume(2).writer, rig.segment(2)[1]), (Some(Writer::Unheard), 1));
     rig.hear(leader(2, &[(2, 6, 1, 0b10)]));
-    rig.conclude(&[VolumeId::new(2)]);
-    assert_eq!((rig.volume(2).writer, &rig.segment(2)[..3]), (None, &[1, 2, 1][..]));
+    rig.conclude();
+    assert_eq!((rig.volume(2).writer, &rig.segment(2)[..3]), (Some(Writer::Unheard), &[1, 2, 1][..]));
     rig.open(2).expect("opens");
     rig.log(testimony(2, 6, "a", &[1, 2, 2]));
     assert_eq!(rig.segment(2)[..3], [1, 2, 1]);
@@ -288,7 +286,7 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
     };
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the volume is unknown");
     rig.hear(leader(1, &[(3, 7, 0, 1)]));
-    rig.conclude(&[]);
+    rig.conclude();
     assert_eq!(allocates(&rig), Err(RefusalKind::Unavailable), "the session is unknown");
     let refused =
         sessions::may_open(&rig.state, &"b".parse().expect("a name"), Some(later)).expect_err("nameless");
@@ -304,11 +302,36 @@ fn guests_wait_for_what_can_not_be_decided_yet() {
 }
 
 #[test]
+fn a_count_is_as_old_as_its_first_answer() {
+    let (mut rig, recovery, volume) = (Rig::new(), Recovery::default(), VolumeId::new(2));
+    rig.conclude();
+    recovery.round(&rig.state).next.insert(volume);
+    let begun = recovery.round(&rig.state).begun.expect("due");
+    assert!(!recovery.has_counted(&rig.state, volume, begun));
+    recovery.round(&rig.state).end();
+    assert!(recovery.has_counted(&rig.state, volume, begun));
+    assert!(!recovery.has_counted(&rig.state, volume, begun + super::RECOUNT_LIFE));
+}
+
+#[test]
+fn one_copyset_that_has_grown_keeps_its_replicas() {
+    let mut rig = Rig::new();
+    for (copyset, voters, is_joint) in [(1, 1, false), (2, 1, false), (3, 2, false), (4, 3, true)] {
+        let mut told = leader(copyset, &[]);
+        told.inventories[0].group.members.truncate(voters);
+        told.inventories[0].is_joint = is_joint;
+        rig.hear(told);
+    }
+    rig.conclude();
+    assert_eq!(rig.state.settings()["replicas"], "2");
+}
+
+#[test]
 fn of_two_holders_the_one_with_the_newer_epoch_counts() {
     let mut rig = Rig::new();
     rig.hear(leader(1, &[(2, 9, 1, 1)]));
     rig.hear(leader(2, &[(2, 6, 1, 1)]));
-    rig.conclude(&[]);
+    rig.conclude();
     assert_eq!(rig.segment(2)[0], 1);
 }
 
@@ -348,7 +371,6 @@ fn golden_steps_and_rows() {
         r#"{"found":[{"volume":3,"epoch":7,"segments":[[1,[[2,18446744073709551615]]]]}]}"#,
         r#"{"deleted":[1]}"#,
         r#"{"give_up":[2]}"#,
-        r#"{"counted":[2]}"#,
         r#"{"end":{"last_volume":3,"last_copyset":2,"last_number":1,"replicas":3,"retired":[1]}}"#,
     ] {
         let golden = format!(r#"{{"v":5,"command":{{"recover":{{"step":{step},"now_ms":1}}}}}}"#);

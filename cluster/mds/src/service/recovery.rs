@@ -142,6 +142,7 @@ fn inventory(told: pb::Inventory) -> Inventory {
     Inventory {
         group: Group { copyset: CopysetId::new(told.copyset), term: told.term, index: told.index, members },
         is_complete: told.complete,
+        is_joint: told.joint,
         volumes: told.volumes.into_iter().map(volume).collect(),
         deleted: told.deleted.into_iter().map(VolumeId::new).collect(),
     }

@@ -130,14 +130,6 @@ impl MetaState {
             Step::GiveUp(copysets) => {
                 self.counters.restored.get_or_insert_default().given_up.extend(copysets)
             }
-            Step::Counted(volumes) => {
-                for id in volumes {
-                    if let Some(volume) = self.volumes.get_mut(id) {
-                        volume.writer.take_if(|writer| *writer == Writer::Unheard);
-                        self.changed.insert(Key::Volume(*id));
-                    }
-                }
-            }
             Step::End { last_volume, last_copyset, last_number, replicas, retired }
                 if self.is_recovering() =>
             {

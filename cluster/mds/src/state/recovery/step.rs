@@ -48,8 +48,6 @@ pub enum Step {
     Deleted(#[serde(with = "ids")] Vec<VolumeId>),
     /// An operator has accepted that these copysets do not answer.
     GiveUp(#[serde(with = "ids")] Vec<CopysetId>),
-    /// A further census of these volumes has ended.
-    Counted(#[serde(with = "ids")] Vec<VolumeId>),
     /// The rows are up to date.
     End {
         /// The highest volume id that a copyset knows.
