@@ -109,7 +109,7 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
             "given up; the replicas are rebuilt elsewhere".into(),
         ),
         Command::Rm { which, lost: false } => {
-            let mut disks = client.mark_disks(Wish::Forget, &which.what).await?;
+            let mut disks = mark_when_known(&client, Wish::Forget, &which.what).await?;
             disks.chunkservers.iter_mut().for_each(|disk| {
                 (disk.state, disk.draining, disk.maintenance_left_ms) = ("removed".into(), false, 0)
             });
@@ -147,10 +147,12 @@ async fn until<T>(seconds: u32, mut look: impl AsyncFnMut() -> anyhow::Result<T>
 }
 
 async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::Result<Disks> {
-    if !client.disks(Some(what), None).await?.is_complete {
-        let unknown = "the metadata server has not heard from all chunkservers yet, try again";
+    let is_known = |disks: Disks| disks.is_complete && !(disks.in_doubt && matches!(wish, Wish::Forget));
+    if !is_known(client.disks(Some(what), None).await?) {
+        let unknown =
+            "not all chunkservers and leaders of copysets have reported yet, see spline cluster status";
         until(KNOWN_LIMIT_S, async || {
-            client.disks(Some(what), None).await?.is_complete.then_some(()).context(unknown)
+            is_known(client.disks(Some(what), None).await?).then_some(()).context(unknown)
         })
         .await?;
     }
@@ -206,8 +208,11 @@ async fn maintain(client: &MdsClient, what: &str, seconds: u32, wait: u32) -> an
 fn left(disks: &Disks) -> Option<String> {
     let replicas: u32 = disks.chunkservers.iter().map(|disk| disk.replicas).sum();
     let bytes = ByteSize(disks.chunkservers.iter().map(|disk| disk.bytes).sum());
-    (replicas > 0)
-        .then(|| format!("{replicas} replica{} with {bytes} left", if replicas == 1 { "" } else { "s" }))
+    match replicas {
+        0 => disks.in_doubt.then(|| "the leaders of copysets have yet to confirm the end".to_owned()),
+        1 => Some(format!("1 replica with {bytes} left")),
+        _ => Some(format!("{replicas} replicas with {bytes} left")),
+    }
 }
 
 fn human(disks: &Disks, verdict: &str) -> String {

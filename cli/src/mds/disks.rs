@@ -33,6 +33,9 @@ pub struct Disks {
     /// The metadata server knows which chunkservers are up.
     #[serde(skip)]
     pub is_complete: bool,
+    /// A cancelled change may still give them a replica.
+    #[serde(skip)]
+    pub in_doubt: bool,
     /// Copysets that they lead, or that have no majority without them.
     #[serde(skip)]
     pub dependent: u32,
@@ -109,6 +112,7 @@ fn disks(reply: pb::DisksReply) -> Disks {
         chunkservers: reply.disks.into_iter().map(disk).collect(),
         obstacles: reply.obstacles,
         is_complete: reply.complete,
+        in_doubt: reply.in_doubt,
         dependent: reply.dependent_copysets,
     }
 }

@@ -106,7 +106,8 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     if recover::repair(&mut round) == round::Ordered::Throttled {
         cancel::balancing(&mut round);
     }
-    let is_whole = view.copysets.iter().all(|copyset| view.is_whole(copyset));
+    let is_whole =
+        view.copysets.iter().all(|copyset| view.is_whole(copyset) || view.is_beyond_repair(copyset));
     if view.is_managed {
         recover::drain(&mut round);
         replica::correct(&mut round);

@@ -11,7 +11,7 @@ use crate::scheduler::{Limits, View, leaders, leave};
 use crate::state::MetaState;
 use crate::state::placing::Decision;
 use crate::state::record::Chunkserver;
-use crate::topology::ServerState;
+use crate::topology::{ServerState, Topology};
 use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};
 
@@ -55,6 +55,8 @@ pub struct Disks {
     pub disks: Vec<Disk>,
     /// See [`View::is_complete`].
     pub is_complete: bool,
+    /// They may have a replica that becomes a member although no row says so.
+    pub in_doubt: bool,
     /// See [`leave::dependent`].
     pub dependent: usize,
     /// See [`crate::scheduler::Plan::obstacles`].
@@ -86,6 +88,10 @@ impl Cluster {
             Ok(Disks {
                 disks: ids.iter().filter_map(disk).collect(),
                 is_complete: view.is_complete,
+                in_doubt: !view.is_complete
+                    || ids
+                        .iter()
+                        .any(|id| may_yet_vote(state, &self.context.topology(), *id, Instant::now())),
                 dependent: leave::dependent(&view, &ids, within),
                 obstacles: self.plans.memory().obstacles.clone(),
             })
@@ -108,6 +114,11 @@ impl Cluster {
             }
             commands(wish, &ids, &self.view(state, Instant::now()), Limits::from(&self.context.config))
         })?;
+        if wish == Wish::Forget && before.in_doubt && before.disks.iter().all(|disk| disk.replicas == 0) {
+            return Err(Refusal::precondition(format!(
+                "not all copysets have confirmed that they need no replica there: try again when all have a leader: given={what:?}"
+            )));
+        }
         for command in commands {
             self.context.ledger.propose(command).await?;
         }
@@ -135,6 +146,17 @@ impl Cluster {
         self.plans.memory().rapid_since = (!is_even).then_some(now);
         Ok(is_even)
     }
+}
+
+/// Whether a chunkserver has a replica that no row names, and that its leader has not let go. A change that is cancelled goes on for some
+/// heartbeats, and may succeed.
+fn may_yet_vote(state: &MetaState, topology: &Topology, id: ChunkserverId, now: Instant) -> bool {
+    state.chunkserver(id).is_some_and(|server| !server.gone)
+        && topology.held(id).any(|(copyset, held)| {
+            let learners = topology.leader(copyset, now).and_then(|leader| leader.learners.as_deref());
+            state.copyset(copyset).is_some_and(|row| !row.holders().any(|holder| holder == held.replica))
+                && learners.is_none_or(|learners| learners.contains(&held.replica))
+        })
 }
 
 fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> Result<Vec<Command>, Refusal> {
@@ -192,5 +214,68 @@ fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> 
         true => Err(Refusal::not_found(format!(
             "no such chunkserver: give an id, a host or zone=NAME as spline cluster status shows them: given={what:?}"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::topology::{Heartbeat, ReplicaReport};
+    use spline_types::{CopysetId, ReplicaId};
+
+    fn cluster() -> MetaState {
+        let mut state = MetaState::default();
+        for (address, zone) in [("a:1", "z1"), ("a:2", "z2"), ("[::1]:1", "z2")] {
+            let (store_uuid, address, zone) = (address.into(), address.into(), zone.into());
+            let command = Command::RegisterChunkserver {
+                store_uuid,
+                address,
+                zone,
+                election_max_ms: 1,
+                replaces: None,
+                now_ms: 1,
+            };
+            state.apply(&command).expect("registered");
+        }
+        state
+            .apply(&Command::CreateCopysets { copysets: vec![Members(vec![ChunkserverId::new(1)])] })
+            .expect("created");
+        state
+    }
+
+    #[test]
+    fn chunkservers_are_named_by_id_host_address_or_zone() {
+        let named = |what| {
+            select(&cluster(), what).unwrap_or_default().iter().map(ToString::to_string).collect::<String>()
+        };
+        assert_eq!(["2", "a", "a:1", "zone=z2", "::1", "[::1]"].map(named), ["2", "12", "1", "23", "3", "3"]);
+        assert_eq!(["", "4", "z1", "zone="].map(named), [""; 4]);
+    }
+
+    #[test]
+    fn the_newcomer_of_a_cancelled_change_counts_until_its_leader_lets_it_go() {
+        let (state, now) = (cluster(), Instant::now());
+        let [old, new] = [0, 1].map(|number| ReplicaId::new(ChunkserverId::new(number + 1), number));
+        let mut topology = Topology::new(Duration::from_secs(5), now);
+        let mut after = |replica: ReplicaId, members, learners| {
+            let report = ReplicaReport {
+                copyset: CopysetId::new(1),
+                replica,
+                leader: replica == old,
+                members,
+                learners,
+                ..Default::default()
+            };
+            topology.report(
+                replica.chunkserver(),
+                Heartbeat { replicas: vec![report], ..Default::default() },
+                now,
+            );
+            may_yet_vote(&state, &topology, new.chunkserver(), now)
+        };
+        assert!(after(new, vec![], vec![]), "no leader is known");
+        assert!(after(old, vec![old], vec![new]));
+        assert!(after(old, vec![], vec![]), "the members are changing");
+        assert!(!after(old, vec![old], vec![]));
     }
 }

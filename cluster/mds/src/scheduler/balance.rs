@@ -23,7 +23,10 @@ pub(super) fn even_out(round: &mut Round) {
         copyset.members.len() != round.limits.replicas
             || copyset.change.as_ref().is_some_and(|change| change.reason != Reason::Balance)
     };
-    if !view.transfers.is_empty() || view.is_rapid || view.copysets.iter().any(has_other_work) {
+    if !view.transfers.is_empty()
+        || view.is_rapid
+        || view.copysets.iter().any(|copyset| has_other_work(copyset) && !view.is_beyond_repair(copyset))
+    {
         return;
     }
     let mut held = BTreeMap::<ChunkserverId, Vec<&CopysetView>>::new();
@@ -36,13 +39,21 @@ pub(super) fn even_out(round: &mut Round) {
     let mut servers: Vec<ChunkserverId> = settled.map(|(id, _)| *id).collect();
     let replicas_max =
         SIZE_RATIO_MAX * (view.copysets.len() * round.limits.replicas) as f64 / servers.len().max(1) as f64;
+    let total = |of: &dyn Fn(&ChunkserverId) -> u64| servers.iter().map(|id| of(id) as f64).sum::<f64>();
+    let mean = total(&|id| round.loads.of(*id).weight)
+        / total(&|id| view.servers.get(id).map_or(0, |server| server.capacity));
     while round.room() > 0 && round.transfers == 0 {
         servers.sort_by(|a, b| round.fill(*a, 0).total_cmp(&round.fill(*b, 0)));
+        // While an empty chunkserver is being filled, others must not take its data just because they are idle: it would move twice.
+        let is_filling = servers.iter().any(|id| round.loads.of(*id).takes > 0 && round.fill(*id, 0) < mean);
+        let may_give = |id: &&ChunkserverId| !is_filling || round.fill(**id, 0) > mean;
         let may_take = |id: &&ChunkserverId| {
             let load = round.loads.of(**id);
-            load.takes < COPIES_MAX && (load.replicas as f64) < replicas_max
+            load.takes < COPIES_MAX
+                && (load.replicas as f64) < replicas_max
+                && (!is_filling || round.fill(**id, 0) < mean)
         };
-        let found = servers.iter().rev().find_map(|from| {
+        let found = servers.iter().rev().take_while(may_give).find_map(|from| {
             let held = held.get(from)?;
             let is_emptier =
                 |to: &&ChunkserverId| round.fill(**to, 0) < round.fill(*from, 0) * (1.0 - TOLERANCE);

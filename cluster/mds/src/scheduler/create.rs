@@ -17,6 +17,9 @@ const CHUNKSERVERS_MIN: usize = 3;
 /// The weight of a chunkserver of median size. Coarse, so that disks of nearly the same size count as equal.
 const MEDIAN: usize = 16;
 
+/// Growth gives a chunkserver of median size at most so many replicas. A higher `copysets` was chosen for the whole cluster.
+const REPLICAS_MAX: usize = 100;
+
 /// Creates the missing copysets, if these are a fifth of all that are due.
 pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
     let (view, limits) = (round.view, round.limits);
@@ -50,8 +53,9 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
         .map(|(id, server)| (Site { id: *id, zone: server.zone.clone() }, weigh(server.capacity)))
         .unzip();
     let first = limits.initial_chunkservers.max(CHUNKSERVERS_MIN) * MEDIAN;
-    let due = (limits.copysets * usable_weight(&sites, &weights, limits.replicas) / first)
-        .min(COPYSETS_MAX as usize);
+    let weight = usable_weight(&sites, &weights, limits.replicas);
+    let most = (REPLICAS_MAX * weight / MEDIAN / limits.replicas).min(COPYSETS_MAX as usize);
+    let due = (limits.copysets * weight / first).min(most);
     let missing = due.saturating_sub(view.copysets.len());
     if missing == 0 || 5 * missing < due {
         return;

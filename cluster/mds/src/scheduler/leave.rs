@@ -83,5 +83,5 @@ pub fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> us
                 || copyset.leader.iter().chain(next).any(|id| servers.contains(id))
                 || 2 * copyset.members.iter().filter(stays).count() <= copyset.members.len())
     };
-    view.copysets.iter().filter(depends).count()
+    view.copysets.iter().filter(depends).filter(|copyset| !view.is_beyond_repair(copyset)).count()
 }

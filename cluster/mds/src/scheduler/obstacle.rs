@@ -15,6 +15,8 @@ pub enum Rule {
     OldBuild,
     /// So many chunkservers are silent that the network is the likelier cause.
     MassSilence,
+    /// Only a majority can change the members, and that is lost.
+    BeyondRepair,
 }
 
 impl Rule {
@@ -35,6 +37,7 @@ impl Rule {
             Self::Majority => {
                 "no majority would be up and caught up: start the other chunkservers, or end their maintenance"
             }
+            Self::BeyondRepair => "the majority is lost: bring back one of the disks that were given up",
             Self::OldBuild => "the leader runs an older build: upgrade all chunkservers",
             Self::MassSilence => {
                 "several hosts and more than a fifth of the chunkservers are silent: repair the network, or give them up with spline \

@@ -48,7 +48,11 @@ impl<'a> Round<'a> {
             loads,
             operators: Vec::new(),
             obstacles: BTreeMap::new(),
-            changes: view.copysets.iter().filter(|copyset| copyset.change.is_some()).count(),
+            changes: view
+                .copysets
+                .iter()
+                .filter(|copyset| copyset.change.is_some() && !view.is_beyond_repair(copyset))
+                .count(),
             transfers: view.transfers.len(),
             taken: BTreeSet::new(),
         }
@@ -92,7 +96,11 @@ impl<'a> Round<'a> {
         remove: Option<ChunkserverId>,
         reason: Reason,
     ) -> Ordered {
-        if self.idle_leader(copyset).is_none() {
+        if self.view.is_beyond_repair(copyset) {
+            return self.forbid(reason, Rule::BeyondRepair);
+        }
+        // A new leader would choose among those who happened to report first.
+        if !self.view.is_complete || self.idle_leader(copyset).is_none() {
             return Ordered::No;
         }
         if self.room() == 0 {

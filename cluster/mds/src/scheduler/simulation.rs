@@ -13,13 +13,15 @@ struct World {
     limits: Limits,
     random: StdRng,
     copies: usize,
+    copied_bytes: u64,
 }
 
 impl World {
     fn new(servers: u32, zones: u32, copysets: usize, replicas: usize, seed: u64) -> Self {
         let limits = Limits { copysets, replicas, initial_chunkservers: servers as usize, ..limits() };
         let view = View { is_managed: true, is_complete: true, ..View::default() };
-        let mut world = Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0 };
+        let mut world =
+            Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0, copied_bytes: 0 };
         (0..servers).for_each(|number| world.join(number % zones, 10_000));
         let sites: Vec<_> = world
             .view
@@ -67,6 +69,7 @@ impl World {
                 let copyset = &mut self.view.copysets[at(copyset)];
                 assert!(copyset.change.is_none() && copyset.leader != remove, "{copyset:?}");
                 self.copies += add.len();
+                self.copied_bytes += add.len() as u64 * copyset.bytes;
                 copyset.change = Some(view::Moving { add, remove, ..moving(0, 0, reason) });
             }
             Operator::Cancel(copyset, _) => self.view.copysets[at(copyset)].change = None,
@@ -113,6 +116,19 @@ impl World {
         std::mem::take(&mut self.copies)
     }
 
+    /// Runs until all is done and even. At most a twentieth more may be copied than has changed its place in the end.
+    fn settle_directly(&mut self) {
+        let before = self.view.copysets.clone();
+        self.settle();
+        self.assert_even();
+        let moved = |(old, new): (&CopysetView, &CopysetView)| {
+            new.members.iter().filter(|id| !old.members.contains(id)).count() as u64 * old.bytes
+        };
+        let moved = before.iter().zip(&self.view.copysets).map(moved).sum::<u64>() / GIB;
+        let copied = std::mem::take(&mut self.copied_bytes) / GIB;
+        assert!(moved > 0 && copied * 20 <= moved * 21, "GiB: moved={moved} copied={copied}");
+    }
+
     fn lose(&mut self, raw: u32) {
         self.server(raw).state = ServerState::Gone;
         for copyset in self.view.copysets.iter_mut().filter(|copyset| copyset.leader == Some(id(raw))) {
@@ -144,17 +160,12 @@ fn a_cluster_that_grows_drains_and_loses_disks_becomes_even_without_detours() {
         [(3, 10_000), (4, 15_000), (5, 5_000), (0, 10_000)]
             .into_iter()
             .for_each(|(zone, gib)| world.join(zone, gib));
-        let copies = world.settle();
+        world.settle_directly();
         assert_eq!(world.view.copysets.len(), 140);
-        world.assert_even();
-        assert!(copies <= 180 * 4 / 7 + 10, "the new disks' share, and little more: copies={copies}");
-        let held = world.held(id(1)).count();
         world.server(1).is_draining = true;
-        assert!((held..held * 5 / 4).contains(&world.settle()));
-        world.assert_even();
+        world.settle_directly();
         world.lose(2);
-        world.settle();
-        world.assert_even();
+        world.settle_directly();
     }
 }
 

@@ -306,6 +306,8 @@ fn copysets_are_created_if_a_fifth_is_missing() {
     let mut view = view("abcdefghijkl", 6);
     view.at(4).capacity *= 100;
     assert_eq!(created(&view), 2 * (11 + 4) - 6);
+    let many = view.under(Limits { copysets: 1000, ..limits() }).operators;
+    assert!(matches!(&many[0], Operator::Create(new) if new.len() == 100 * (11 + 4) / 3 - 6));
     view.at(5).age = seconds(29);
     assert_eq!(created(&view), 0);
 }
@@ -326,6 +328,16 @@ fn balancing_rests_while_a_replica_is_missing_or_the_level_is_old() {
     assert_eq!(View { is_managed: false, ..view.clone() }.planned(), []);
     view.copysets[2].stopped = ids(&[2]);
     assert_eq!(view.planned(), []);
+}
+
+#[test]
+fn a_copyset_beyond_repair_holds_up_nothing_else() {
+    let mut view = view("abccbc", 4);
+    (view.at(5).state, view.at(6).state) = (Gone, Gone);
+    (view.copysets[3].members, view.copysets[3].leader) = (ids(&[2, 5, 6]), None);
+    assert_eq!(view.planned(), [change(1, &[4], 3, Balance)]);
+    assert!(view.under(limits()).obstacles.concat().contains("the majority is lost"));
+    assert_eq!(leave::dependent(&view, &[id(2)], Duration::MAX), 0);
 }
 
 #[test]

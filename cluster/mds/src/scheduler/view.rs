@@ -233,6 +233,13 @@ impl View {
             && self.server_is(id, |server| !server.is_maintained)
     }
 
+    /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up the others.
+    pub fn is_beyond_repair(&self, copyset: &CopysetView) -> bool {
+        let is_left = |id: &&ChunkserverId| self.server_is(**id, |server| server.state != ServerState::Gone);
+        copyset.leader.is_none()
+            && 2 * copyset.members.iter().filter(is_left).count() <= copyset.members.len()
+    }
+
     /// Whether a copyset has a leader, and all its members take part.
     pub fn is_whole(&self, copyset: &CopysetView) -> bool {
         copyset.leader.is_some() && copyset.members.iter().all(|id| self.takes_part(copyset, *id))

@@ -72,6 +72,7 @@ fn reply(disks: Disks) -> pb::DisksReply {
     };
     pb::DisksReply {
         disks: disks.disks.into_iter().map(disk).collect(),
+        in_doubt: disks.in_doubt,
         complete: disks.is_complete,
         dependent_copysets: disks.dependent as u32,
         obstacles: disks.obstacles,

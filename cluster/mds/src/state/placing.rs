@@ -284,6 +284,11 @@ impl MetaState {
                     .is_none_or(|server| server.gone || server.maintained_until_ms > now_ms)
         };
         for (id, row) in servers.iter().flat_map(|server| self.copysets_of(*server)) {
+            let is_left = |id: &&ChunkserverId| self.chunkserver(**id).is_some_and(|server| !server.gone);
+            if 2 * row.servers().iter().filter(is_left).count() <= row.servers().len() {
+                // It has no majority to lose.
+                continue;
+            }
             let leaving = row.change().map(|change| change.remove).unwrap_or_default();
             let next = row.holders().filter(|holder| !leaving.contains(holder)).map(ReplicaId::chunkserver);
             for members in [row.servers(), next.collect()] {
