@@ -33,8 +33,12 @@ const GENERATED_TYPES: &[&str] = &[
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",
     "cluster/mds/tests/",
+    "tests/bench/src/large_cluster/chunkservers.rs",
+    "tests/bench/src/opener.rs",
+    "tests/fault/tests/metadata_servers.rs",
     "cli/src/gateway/admin.rs",
     "cli/src/mds.rs",
+    "cli/src/mds/",
     "tests/tidy/",
 ];
 const GENERATED: &[&str] = &["spline_rpc::mds", "spline_rpc::gateway", "spline_rpc::{"];
