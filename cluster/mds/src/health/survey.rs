@@ -95,7 +95,7 @@ impl Health {
         // No request goes to a copyset that was just added to a running cluster.
         let is_unused = !copyset.led
             && copyset.chunks == 0
-            && state.copysets().next().is_some_and(|(_, first)| first.led);
+            && scene.state.copysets().next().is_some_and(|(_, first)| first.led);
         let waits = !(is_unused || (has_majority && (is_led || topology.is_handed_over(id, now))));
         // A leader that is cut off is among the troubles.
         let lacks_leader = !is_led && !is_cut_off;
