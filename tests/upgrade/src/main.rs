@@ -35,7 +35,8 @@ fn main() -> anyhow::Result<()> {
     ensure!(old.join("spline-mds").is_file(), "no released build, run make released: dir={}", old.display());
     let (old, new) = (old.canonicalize()?, binaries::find("spline")?.canonicalize()?);
     Process::adopt_orphans()?;
-    for level in 0..=RELEASED_LEVEL {
+    // The usual level first: most faults show there too.
+    for level in (0..=RELEASED_LEVEL).rev() {
         println!("a cluster of the released build at level {level}");
         let shape = Shape {
             build: Some(old.clone()),
