@@ -225,6 +225,8 @@ pub struct Copyset {
 #[derive(Clone, Debug)]
 pub struct MdsClient {
     leader: Arc<Leader>,
+    /// The given addresses, from the first that answers.
+    addresses: Vec<String>,
     address: String,
     home: Option<Home>,
 }
@@ -244,12 +246,8 @@ impl MdsClient {
     /// If none answers; the message says which were tried.
     pub async fn connect(addresses: &[String]) -> anyhow::Result<Self> {
         let (_, address) = SERVICE.connect_to_one(addresses, None).await?;
-        let from_there = addresses.iter().skip_while(|other| **other != address).cloned().collect();
-        Ok(Self {
-            leader: Arc::new(Leader::new(from_there, CALL_TIMEOUT).with_silence(SILENCE)),
-            address,
-            home: None,
-        })
+        let addresses: Vec<_> = addresses.iter().skip_while(|other| **other != address).cloned().collect();
+        Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, home: None })
     }
 
     /// As [`connect`](Self::connect), but compares the cluster with that of this host's gateway. If they differ, changes are refused and
@@ -454,7 +452,8 @@ impl MdsClient {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Never };
-        self.explain(self.leader.ask(call, message, send).await)
+        // Begins at the given address again: only a server on this host can tell which user calls.
+        self.explain(leader_at(&self.addresses).ask(call, message, send).await)
     }
 
     fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> anyhow::Result<T> {
@@ -501,6 +500,10 @@ impl MdsClient {
             self.address
         )
     }
+}
+
+fn leader_at(addresses: &[String]) -> Leader {
+    Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE)
 }
 
 /// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume yet, does not know it.
