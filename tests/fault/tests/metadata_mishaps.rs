@@ -151,3 +151,21 @@ fn servers_that_return_after_a_restore_end() -> anyhow::Result<()> {
         })
     })
 }
+
+#[test]
+fn a_server_on_an_empty_directory_replaces_no_backup() -> anyhow::Result<()> {
+    with_cluster(|cluster| {
+        let file = cluster.dir().join("backup").display().to_string();
+        cluster.spline(&["mds", "backup", &file])?;
+        let good = fs::read(&file)?;
+        let empty = tempfile::tempdir()?;
+        start_on(cluster, 0, empty.path())?;
+        cluster.metadata_group()?;
+        let refused = cluster.spline(&["mds", "backup", &file]).err().context("it was written")?;
+        ensure!(
+            format!("{refused:#}").contains("nothing to back up") && fs::read(&file)? == good,
+            "{refused:#}"
+        );
+        Ok(())
+    })
+}

@@ -38,6 +38,11 @@ pub(super) struct Cache(tokio::sync::Mutex<Option<(Catalogue, Instant)>>);
 pub async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
     // An old copy must not replace a good backup.
     context.may_decide().await?;
+    if context.ledger.peek(MetaState::copyset_count) == 0 {
+        return Err(Refusal::precondition(
+            "this cluster has no copysets, so it has nothing to back up; is the metadata server's data_dir mounted",
+        ));
+    }
     dump(context, |_| true).await
 }
 
