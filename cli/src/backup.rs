@@ -53,6 +53,10 @@ pub async fn run(command: BackupCommand, mds: &MdsClient, output: Output) -> any
                 if output.json || !confirm::can_ask() || !confirm::confirmed("Go on without them?")? {
                     bail!("nothing has changed; if those disks are lost for good, repeat with --yes");
                 }
+                ensure!(
+                    mds.accept_loss(false).await? == loss,
+                    "the loss is another one by now, and was not accepted: repeat the command"
+                );
                 output.print(&mds.accept_loss(true).await?, |_| ACCEPTED.to_owned())?;
             }
             Ok(())
