@@ -90,6 +90,8 @@ pub struct Census {
     answered: BTreeMap<CopysetId, usize>,
     last_number: u32,
     most_voters: Option<u32>,
+    /// Whether some copyset has a single voter.
+    has_single: bool,
     volumes: BTreeMap<VolumeId, Stored>,
     deleted: BTreeSet<VolumeId>,
 }
@@ -155,6 +157,7 @@ impl Census {
                 }
             }
             if is_complete {
+                self.has_single |= group.members.len() == 1;
                 self.most_voters = self.most_voters.max((!is_joint).then_some(group.members.len() as u32));
                 self.answered.insert(group.copyset, group.members.len());
             }
@@ -188,6 +191,8 @@ impl Census {
     /// copysets may still be on their way to it.
     fn replicas(&self, state: &MetaState, wanted: u32) -> Option<u32> {
         let most = self.most_voters?.clamp(1, REPLICAS_MAX);
+        // An only replica moves by way of two voters.
+        let most = if most == 2 && self.has_single && wanted != 2 { 1 } else { most };
         (most > wanted || (most < wanted && !state.settings().contains_key("replicas"))).then_some(most)
     }
 

@@ -314,16 +314,18 @@ fn a_count_is_as_old_as_its_first_answer() {
 }
 
 #[test]
-fn one_copyset_that_has_grown_keeps_its_replicas() {
-    let mut rig = Rig::new();
-    for (copyset, voters, is_joint) in [(1, 1, false), (2, 1, false), (3, 2, false), (4, 3, true)] {
-        let mut told = leader(copyset, &[]);
-        told.inventories[0].group.members.truncate(voters);
-        told.inventories[0].is_joint = is_joint;
-        rig.hear(told);
+fn one_copyset_that_has_grown_keeps_its_replicas_but_one_that_moves_raises_nothing() {
+    for (voters, stored) in [([1, 1, 3], Some("3")), ([2, 2, 2], Some("2")), ([1, 1, 2], None)] {
+        let mut rig = Rig::new();
+        for (copyset, voters) in (1..).zip(voters.into_iter().chain([3])) {
+            let mut told = leader(copyset, &[]);
+            told.inventories[0].group.members.truncate(voters);
+            told.inventories[0].is_joint = copyset == 4;
+            rig.hear(told);
+        }
+        rig.conclude();
+        assert_eq!(rig.state.settings().get("replicas").map(String::as_str), stored, "{voters:?}");
     }
-    rig.conclude();
-    assert_eq!(rig.state.settings()["replicas"], "2");
 }
 
 #[test]
