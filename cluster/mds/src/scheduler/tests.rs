@@ -338,6 +338,8 @@ fn a_copyset_beyond_repair_holds_up_nothing_else() {
     assert_eq!(view.planned(), [change(1, &[4], 3, Balance)]);
     assert!(view.under(limits()).obstacles.concat().contains("the majority is lost"));
     assert_eq!(leave::dependent(&view, &[id(2)], Duration::MAX), 0);
+    (view.copysets[3].members, view.copysets[3].missing) = (ids(&[1, 2, 6]), ids(&[1]));
+    assert_eq!(view.planned(), [change(1, &[4], 3, Balance)], "a replica is lost on a disk that runs");
 }
 
 #[test]

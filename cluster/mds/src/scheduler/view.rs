@@ -235,7 +235,9 @@ impl View {
 
     /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up the others.
     pub fn is_beyond_repair(&self, copyset: &CopysetView) -> bool {
-        let is_left = |id: &&ChunkserverId| self.server_is(**id, |server| server.state != ServerState::Gone);
+        let is_left = |id: &&ChunkserverId| {
+            !copyset.missing.contains(id) && self.server_is(**id, |server| server.state != ServerState::Gone)
+        };
         copyset.leader.is_none()
             && 2 * copyset.members.iter().filter(is_left).count() <= copyset.members.len()
     }
