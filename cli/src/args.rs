@@ -400,6 +400,9 @@ pub enum Cluster {
         /// What to change, such as replicas=3
         #[arg(value_name = "KEY=VALUE")]
         settings: Vec<String>,
+        /// Also lower the number of replicas, which deletes copies of all data
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Finish an upgrade: let the cluster use the features of the new build, once all servers and gateways run it. Before this command,
     /// each of them can go back to the old build; afterwards older builds are refused

@@ -28,7 +28,7 @@ pub async fn run(command: args::Cluster, mds: &[String], output: Output) -> anyh
         args::Cluster::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         args::Cluster::Disks(command) => disks::run(command, mds, output).await,
         args::Cluster::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
-        args::Cluster::Set { settings } => settings::run(&settings, mds, output).await,
+        args::Cluster::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
         args::Cluster::Upgrade { force } => upgrade(force, mds, output).await,
     }
 }
