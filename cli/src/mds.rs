@@ -219,6 +219,8 @@ pub struct Copyset {
     pub state: String,
     /// Why it is not healthy.
     pub reason: Option<String>,
+    /// A member has not yet shown the metadata leader that it keeps up.
+    pub unproven: bool,
 }
 
 /// A connection to the metadata server.
@@ -606,5 +608,13 @@ fn scrub(pb: pb::ScrubReply) -> Scrub {
 fn copyset(pb: pb::CopysetStatus) -> Copyset {
     let leader = (pb.leader != 0).then_some(pb.leader);
     let reason = Some(pb.reason).filter(|reason| !reason.is_empty());
-    Copyset { id: pb.id, members: pb.members, leader, term: pb.term, state: pb.state, reason }
+    Copyset {
+        id: pb.id,
+        members: pb.members,
+        leader,
+        term: pb.term,
+        state: pb.state,
+        reason,
+        unproven: pb.unproven,
+    }
 }

@@ -56,7 +56,9 @@ async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Res
 /// What the cluster lacks to be healthy, if anything.
 fn missing(status: &ClusterStatus) -> Option<String> {
     let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
-    let (total, healthy) = (status.copysets.len(), count_healthy(status));
+    let total = status.copysets.len();
+    let healthy =
+        status.copysets.iter().filter(|copyset| copyset.state == "healthy" && !copyset.unproven).count();
     // Copysets are created once enough chunkservers have registered.
     let lacks =
         total == 0 || healthy < total || status.warnings.iter().any(|warning| warning.kind == "recovering");
@@ -213,12 +215,22 @@ mod tests {
     use super::*;
     use crate::mds::Warning;
 
+    #[test]
+    fn the_wait_ends_only_when_all_members_have_shown_that_they_keep_up() {
+        let mut status = status();
+        status.copysets.retain(|copyset| copyset.state == "healthy");
+        assert_eq!(missing(&status), None);
+        status.copysets[0].unproven = true;
+        assert!(missing(&status).is_some());
+    }
+
     fn status() -> ClusterStatus {
         let copyset = |id, state: &str| Copyset {
             id,
             members: vec![1, 2, 3],
             leader: None,
             term: 1,
+            unproven: false,
             state: state.into(),
             reason: (state != "healthy").then(|| "chunkserver 3 is down".into()),
         };

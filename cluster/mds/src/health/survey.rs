@@ -57,6 +57,8 @@ pub struct Health {
     pub leader: Option<ChunkserverId>,
     /// The last reported term of a leader.
     pub term: u64,
+    /// A member has not yet shown this metadata server that it keeps up.
+    pub is_unproven: bool,
     /// Whether guests' requests to this copyset wait. They do not while a leader hands over to another one, which takes one round trip.
     pub(super) waits: bool,
     /// Members that take part.
@@ -102,6 +104,7 @@ impl Health {
         Self {
             id,
             state,
+            is_unproven: members.iter().any(|member| topology.may_lag(id, *member)),
             members,
             leader,
             term: topology.term(id),

@@ -54,6 +54,7 @@ fn copyset(health: &Health) -> pb::CopysetStatus {
         term: health.term,
         state: health.state.to_owned(),
         reason: health.reason(),
+        unproven: health.is_unproven,
     }
 }
 
