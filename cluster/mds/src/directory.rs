@@ -32,6 +32,8 @@ const LEAD_LIMIT: Duration = Duration::from_secs(30);
 const LEAD_POLL: Duration = Duration::from_millis(5);
 /// Pause between two attempts to join.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
+/// How long a start tries to join. systemd holds back the gateway of this host meanwhile, and starts this server again afterwards.
+const JOIN_LIMIT: Duration = Duration::from_secs(30);
 /// Bytes of a log segment: commands are small and few.
 const LOG_SEGMENT_BYTES: u64 = 8 << 20;
 /// Bytes of log after which a checkpoint is recorded. Checkpoints are cheap here.
@@ -152,8 +154,12 @@ async fn identify(
         );
         // Saved first, so that a server that is killed now gets the same id again.
         identity.save(&config.data_dir)?;
+        let begun = Instant::now();
         while let Err(failure) = peers::join(others.clone(), &mut identity, address).await {
-            ensure!(!matches!(failure, Failure::Refused { .. }), "can not join: {failure}");
+            ensure!(
+                begun.elapsed() < JOIN_LIMIT && !matches!(failure, Failure::Refused { .. }),
+                "can not join: {failure}"
+            );
             tracing::warn!(%failure, "can not join yet; the first server of a new cluster must start without join");
             tokio::time::sleep(JOIN_PAUSE).await;
         }
