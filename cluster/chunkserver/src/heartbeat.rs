@@ -125,6 +125,8 @@ impl Heartbeat {
         let mut interval = Duration::from_secs(1);
         loop {
             let mut report = self.report(&memory, started.elapsed());
+            // An older metadata server takes all usage for the whole.
+            memory.usage.forget(|_| memory.digests == Digests::default());
             memory.usage.shorten(&mut report.copysets);
             let pause = tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -228,9 +230,9 @@ impl Heartbeat {
         self.server.full.store(Arc::new(orders.full));
         memory.was_answered = true;
         let had = std::mem::replace(&mut memory.digests, orders.digests);
-        // An older metadata server sends everything, and takes all usage for the whole.
+        // An older metadata server sends everything.
         let is_older = orders.digests == Digests::default();
-        memory.usage.forget(|id| is_older || orders.usage_wanted.contains(id));
+        memory.usage.forget(|id| orders.usage_wanted.contains(id));
         if is_older || orders.digests.assignments != had.assignments {
             memory.assignments = orders.assignments.into();
         }
