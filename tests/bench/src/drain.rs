@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 /// As many as a chunkserver takes at once. Each move waits about a second for its order, so replicas should be large, as on a real disk.
 const COPYSETS: u32 = 2;
 
+/// Guests are watched at least this long before the drain. The first seconds of writes have a third of the lasting p99.
+const WATCHED_MIN: Duration = Duration::from_secs(15);
 /// They run at the same time, on the volume that moves.
 const GUESTS: [Workload; 2] = [
     Workload { name: "read", rw: "randread", block_bytes: 4096, depth: 1 },
@@ -73,7 +75,7 @@ fn drain(config: &'static str, guests: &[Workload], span: u64, watched: Duration
     let copy = floor::copy_mb_per_second(cluster.dir(), span.min(1 << 30))?;
     floor::uncache(cluster.dir())?;
     let before = beside(guests, &export, span, || {
-        std::thread::sleep(if guests.is_empty() { Duration::ZERO } else { watched });
+        std::thread::sleep(if guests.is_empty() { Duration::ZERO } else { watched.max(WATCHED_MIN) });
         Ok(())
     })?;
     floor::uncache(cluster.dir())?;
