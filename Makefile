@@ -7,6 +7,8 @@
 CARGO ?= cargo
 # These tests start real processes.
 PROCESS_TESTS = -p spline-conformance -p spline-fault -p spline-e2e
+# These run only in make soak.
+LONG_TESTS = --test a_day --test disks_come_and_go
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
@@ -51,6 +53,7 @@ check:
 test: cargo tools
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy --workspace $(LONG_TESTS) --locked -- -D warnings
 	$(CARGO) build --workspace --bins --tests --locked
 	RUST_TEST_THREADS=2 $(CARGO) test --workspace --locked
 
@@ -60,6 +63,7 @@ soak: cargo tools upgrade
 	$(CARGO) build --release --workspace --bins --locked
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
+	SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) $(LONG_TESTS)
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
 released: cargo

@@ -94,26 +94,3 @@ fn an_only_disk_is_drained_across_a_restart_and_then_gets_two_more_replicas() ->
     cluster.chunkservers[1].start()?;
     clients.finish(&mut cluster)
 }
-
-#[test]
-fn a_cluster_that_doubles_gets_new_copysets_which_outlive_a_lost_zone() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_as(&Shape { copysets: Some(2), ..Shape::default() })?;
-    let clients = Clients::start(&cluster, 3)?;
-    for zone in [4, 4, 5] {
-        cluster.add_chunkserver_in(zone, "")?;
-    }
-    wait_until("new copysets", 2 * RECOVERY_LIMIT, || {
-        Ok((cluster.status()?.members.len() > 2).then_some(()))
-    })?;
-    run(&cluster, "status --wait 1m", "id")?;
-    clients.go_on()?;
-    cluster.chunkservers[3..5].iter_mut().try_for_each(|server| server.kill9())?;
-    let lost = wait_until("the zone to be given up", RECOVERY_LIMIT, || {
-        run(&cluster, "rm zone=z4 --lost", "id").map(Some)
-    })?;
-    assert_eq!(lost.len(), 2);
-    wait_for_members(&cluster, |members| members.len() == 3 && !members.iter().any(|id| lost.contains(id)))?;
-    cluster.chunkservers.drain(3..5);
-    clients.go_on()?;
-    clients.finish(&mut cluster)
-}

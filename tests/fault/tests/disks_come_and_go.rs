@@ -143,3 +143,39 @@ fn a_chunkserver_is_not_rebuilt_while_it_is_maintained() -> anyhow::Result<()> {
     wait_for_replicas(&cluster, id, |count| count == 0)?;
     clients.finish(&mut cluster)
 }
+
+#[test]
+fn a_cluster_that_doubles_gets_new_copysets_which_outlive_a_lost_zone() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_as(&Shape { copysets: Some(2), ..Shape::default() })?;
+    let clients = Clients::start(&cluster, 3)?;
+    for zone in [4, 4, 5] {
+        cluster.add_chunkserver_in(zone, "")?;
+    }
+    wait_until("new copysets", 2 * RECOVERY_LIMIT, || {
+        Ok((cluster.status()?.members.len() > 2).then_some(()))
+    })?;
+    cluster.spline(&["cluster", "status", "--wait", "1m"])?;
+    clients.go_on()?;
+    cluster.chunkservers[3..5].iter_mut().try_for_each(|server| server.kill9())?;
+    let lost = wait_until("the zone to be given up", RECOVERY_LIMIT, || {
+        cluster.spline(&["cluster", "rm", "zone=z4", "--lost"]).map(Some)
+    })?;
+    let lost: Vec<_> = lost["chunkservers"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|server| server["id"].as_u64())
+        .collect();
+    assert_eq!(lost.len(), 2);
+    wait_until("its replicas to be rebuilt", RECOVERY_LIMIT, || {
+        let members = cluster.status()?.members;
+        ensure!(
+            members.iter().all(|of| of.len() == 3 && !of.iter().any(|id| lost.contains(id))),
+            "{members:?}"
+        );
+        Ok(Some(()))
+    })?;
+    cluster.chunkservers.drain(3..5);
+    clients.go_on()?;
+    clients.finish(&mut cluster)
+}

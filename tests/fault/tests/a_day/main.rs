@@ -20,7 +20,7 @@ use stage::Stage;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-/// Duration in `make test`, which sees only the first events. A longer run lasts at least one whole day.
+/// The default duration, which sees only the first events. A longer run lasts at least one whole day.
 const USUAL_TIME: Duration = Duration::from_secs(6);
 
 /// An event's name, and what happens.
