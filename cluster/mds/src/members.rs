@@ -91,7 +91,7 @@ impl Members {
         self.group.status().voters == [self.group.node()]
     }
 
-    /// Whether raft may talk to a server. Its card comes first, because that may show that one of the two has an old copy.
+    /// Whether raft may talk to a server. It may once the two have exchanged cards, which show whether one runs on an old copy.
     pub fn has_met(&self, store: &str) -> bool {
         self.dismissal.borrow().is_none() && self.cards().values().any(|(card, _)| card.store == store)
     }
@@ -168,7 +168,7 @@ impl Members {
         if !is_peer || is_another || own.to.is_removed || card.to.store != own.store {
             return own;
         }
-        // Whoever is elected has all that the sender had.
+        // If this server is elected, it has all of that leader's committed entries. So its data is no old copy either.
         if card.is_confirmed && card.leads {
             self.terms.age.confirm();
         }
