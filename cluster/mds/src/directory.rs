@@ -24,6 +24,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// The tables while a first start or a restore makes them.
+pub(crate) const UNFINISHED: &str = "meta.redb.new";
 /// The only raft group of the metadata.
 const GROUP: GroupId = GroupId(1);
 /// How long a start waits until the only voter leads. It needs one election.
@@ -64,6 +66,7 @@ pub(crate) async fn open(
     let (dir, shown) = (&config.data_dir, config.data_dir.display());
     std::fs::create_dir_all(dir.join("raft"))
         .with_context(|| format!("can not create the data directory: data_dir={shown}"))?;
+    let locked = lock(dir)?;
     let known = Identity::load(dir)?;
     if let Some(why) = known.as_ref().and_then(|identity| identity.retired.clone()) {
         bail!(Retired(why));
@@ -74,6 +77,7 @@ pub(crate) async fn open(
     );
     create_tables(dir).with_context(|| format!("can not create the tables: data_dir={shown}"))?;
     let store = Arc::new(Store::open(&dir.join(TABLES))?);
+    drop(locked);
     let machine = Machine::load(Arc::clone(&store), metrics.apply.clone())?;
     let (state, level, is_new) = (machine.state(), machine.level(), machine.applied().is_none());
     let (cluster, has_others) = state.read(|state| (state.cluster().to_owned(), !state.members().is_empty()));
@@ -113,20 +117,30 @@ pub(crate) async fn open(
     Ok(Directory { host, group, ledger, identity })
 }
 
+/// Keeps other starts and restores out of the directory until the result is dropped.
+pub(crate) fn lock(dir: &Path) -> anyhow::Result<File> {
+    let what = || {
+        format!(
+            "can not lock the directory; if a restore or a server uses it, wait for its end: data_dir={}",
+            dir.display()
+        )
+    };
+    let directory = File::open(dir).with_context(what)?;
+    directory.try_lock().with_context(what)?;
+    Ok(directory)
+}
+
 /// Creates empty tables unless there are some. They get their name when they are whole, because redb can not open a file whose creation
 /// was interrupted.
 fn create_tables(dir: &Path) -> std::io::Result<()> {
-    let directory = File::open(dir)?;
-    // Two processes may start at once.
-    directory.lock()?;
     if dir.join(TABLES).try_exists()? {
         return Ok(());
     }
-    let partial = dir.join(format!("{TABLES}.new"));
+    let partial = dir.join(UNFINISHED);
     File::create(&partial)?;
     drop(Store::open(&partial)?);
     std::fs::rename(partial, dir.join(TABLES))?;
-    directory.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 /// Completes the identity of a directory whose tables belong to `cluster`, which is empty for new ones.
@@ -183,5 +197,28 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
             }
             Err(_) => tokio::time::sleep(LEAD_POLL).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::restore::{Source, restore};
+
+    #[tokio::test]
+    async fn no_server_starts_while_a_restore_runs() {
+        let dir = tempfile::tempdir().expect("directory");
+        let config = Config {
+            data_dir: dir.path().into(),
+            listen: ([127, 0, 0, 1], 0).into(),
+            admin_socket: "".into(),
+            ..Config::default()
+        };
+        let mut restoring = std::pin::pin!(restore(Source::Chunkservers, &config));
+        assert!(futures_util::FutureExt::now_or_never(&mut restoring).is_none(), "it waits for chunkservers");
+        let refused =
+            crate::Mds::start(config.clone(), &mut Registry::default()).await.err().expect("does not start");
+        assert!(refused.to_string().contains("a restore"), "{refused:#}");
+        assert!(!dir.path().join(TABLES).exists());
     }
 }

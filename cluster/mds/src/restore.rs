@@ -6,6 +6,7 @@
 pub(crate) mod gathering;
 
 use crate::context::unix_ms;
+use crate::directory::{self, UNFINISHED};
 use crate::state::MetaState;
 use crate::store::Store;
 use crate::{Config, TABLES, dump, members};
@@ -16,9 +17,6 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 use tokio::net::TcpListener;
-
-/// The tables while they are read or written.
-const UNFINISHED: &str = "meta.redb.new";
 
 /// Where the metadata comes from.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +35,7 @@ pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> 
     let dir = &config.data_dir;
     fs::create_dir_all(dir)
         .with_context(|| format!("can not create the data directory: data_dir={}", dir.display()))?;
+    let _alone = directory::lock(dir)?;
     let is_in_place =
         matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
     let mut others = fs::read_dir(dir)?
