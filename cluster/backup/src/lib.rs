@@ -1,0 +1,1 @@
+//! Backups of volumes in S3 or in a directory.
