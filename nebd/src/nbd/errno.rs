@@ -30,6 +30,7 @@ pub const fn nbd_error(op: BlockOp, fault: Fault) -> NbdError {
             }
         },
         Fault::Invalid(Invalid::TooLarge | Invalid::Alignment | Invalid::Flags) => NbdError::Inval,
+        Fault::Invalid(Invalid::Gone | Invalid::Uncovered) => NbdError::Io,
         Fault::Unsupported => match op {
             BlockOp::WriteZeroes { fast: true, .. } => NbdError::NotSupported,
             BlockOp::WriteZeroes { fast: false, .. }

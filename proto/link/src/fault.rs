@@ -21,7 +21,8 @@ pub const fn fault_code(fault: Fault) -> u16 {
         Fault::Unavailable(Unavailable::NotLeader) => 96,
         Fault::Unavailable(Unavailable::Overloaded) => 97,
         Fault::Unavailable(Unavailable::Unreachable) => 98,
-        Fault::Internal => 112,
+        // nebd knows nothing of snapshots. To a guest these are IO errors.
+        Fault::Internal | Fault::Invalid(Invalid::Gone | Invalid::Uncovered) => 112,
     }
 }
 

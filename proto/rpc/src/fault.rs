@@ -40,6 +40,9 @@ pub fn cause_of(status: &Status) -> String {
     }
 }
 
+/// Key of the gRPC metadata that marks a refusal because something is in use.
+pub const IN_USE: &str = "spline-in-use";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,6 @@
 //! Requests to a copyset about one chunk, and the fence that orders sessions and attempts.
 
-use crate::ids::{ChunkIndex, CopysetId, Epoch, Seq, VolumeId};
+use crate::ids::{ChunkIndex, CopysetId, Epoch, Era, Seq, VolumeId};
 use crate::range::ChunkRange;
 
 /// Identifies a chunk: a volume and a position in it. A chunk is created by its first write.
@@ -33,12 +33,19 @@ pub enum ChunkOp {
     Status,
     /// Read the bytes of this replica, even if they are old or it does not lead. For a peer that knows their checksum.
     Peek,
+    /// Write those blocks of a clone that have no cover. The range has whole blocks; an empty payload stands for zeros. It changes nothing
+    /// that anybody reads, so it has neither session nor era.
+    Fill,
+    /// Report the cover of a clone's chunk as it is now. Needs no session.
+    Cover,
+    /// Report [`ChunkChanges`] for all chunks that a snapshot has in this copyset. The payload names the era of the base.
+    Changes,
 }
 
 impl ChunkOp {
     /// Whether the operation must be written to the log.
     pub const fn modifies(self) -> bool {
-        matches!(self, Self::Write | Self::WriteZeroes | Self::Discard)
+        matches!(self, Self::Write | Self::WriteZeroes | Self::Discard | Self::Fill)
     }
 
     /// A short lower-case name for logs and metric labels.
@@ -50,6 +57,9 @@ impl ChunkOp {
             Self::Discard => "discard",
             Self::Status => "status",
             Self::Peek => "peek",
+            Self::Fill => "fill",
+            Self::Cover => "cover",
+            Self::Changes => "changes",
         }
     }
 }
@@ -79,4 +89,33 @@ pub struct ChunkCommand {
     pub range: ChunkRange,
     /// Session and number of this attempt.
     pub fence: FenceTag,
+    /// Which state of the chunk is meant.
+    pub view: View,
+}
+
+/// Which state of a chunk a command means.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct View {
+    /// The session's era when the attempt began, or the snapshot's era.
+    pub era: Era,
+    /// The command reads a snapshot. It needs no session, and its fence tag means nothing.
+    pub snapshot: bool,
+    /// A layer lies below this chunk. If the chunk does not exist, it is uncovered, not empty.
+    pub layered: bool,
+}
+
+impl View {
+    /// The present state of a volume that was never cut and is no clone.
+    pub const PLAIN: Self = Self { era: Era::FIRST, snapshot: false, layered: false };
+}
+
+/// How a chunk of a snapshot compares with an older snapshot, the base, which need not exist any more. One bit for each eighth.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ChunkChanges {
+    /// The chunk.
+    pub index: ChunkIndex,
+    /// Eighths that may read otherwise than in the base. The others do not (`unchanged_is_equal`).
+    pub changed: u8,
+    /// Eighths with data, or with blocks without cover. The others read as zeros.
+    pub filled: u8,
 }

@@ -32,6 +32,10 @@ pub enum Invalid {
     Alignment,
     /// The flags are unknown, or do not fit the operation.
     Flags,
+    /// The snapshot was deleted.
+    Gone,
+    /// The request needs a block that the clone has not covered. Nothing was changed.
+    Uncovered,
 }
 
 /// Why something is not available now.
@@ -99,6 +103,10 @@ impl Fault {
             Self::Invalid(Invalid::Flags) => {
                 "update the client, it uses flags that the export does not offer"
             }
+            Self::Invalid(Invalid::Gone) => "end the export, its snapshot was deleted",
+            Self::Invalid(Invalid::Uncovered) => {
+                "restore a backup of the volume, the metadata has lost what it was cloned from"
+            }
             Self::Unsupported => "do nothing, clients work without the operation",
             Self::ReadOnly => "mount it read-only in the guest, or export it for writing",
             Self::NoSpace => {
@@ -130,6 +138,8 @@ impl std::fmt::Display for Fault {
             Self::Invalid(Invalid::TooLarge) => "request carries more data than the limit",
             Self::Invalid(Invalid::Alignment) => "range is not aligned to the block size",
             Self::Invalid(Invalid::Flags) => "flags do not fit the operation",
+            Self::Invalid(Invalid::Gone) => "snapshot was deleted",
+            Self::Invalid(Invalid::Uncovered) => "block lies in a layer below the volume",
             Self::Unsupported => "operation is not supported",
             Self::ReadOnly => "volume is read-only",
             Self::NoSpace => "no space left",

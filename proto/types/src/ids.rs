@@ -124,3 +124,18 @@ impl RequestId {
         (self.0 >> Self::CLIENT_SHIFT) as u16
     }
 }
+
+id! {
+    /// The time between two snapshots of a volume. Snapshot 7 is the content at the end of era 7. 0 lies before all content.
+    Era(u64)
+}
+
+impl Era {
+    /// The era of a volume that was never cut.
+    pub const FIRST: Self = Self(1);
+}
+
+impl CopysetId {
+    /// Not a raft group: its members are the workers, and each of them serves reads of backups.
+    pub const WORKERS: Self = Self(u32::MAX);
+}

@@ -20,8 +20,10 @@ impl Level {
     pub const NAMED: Self = Self(1);
     /// There may be several metadata servers, and replicas move for other reasons than a loss.
     pub const MANAGED: Self = Self(2);
+    /// Volumes have eras: there may be snapshots, clones and backups.
+    pub const SNAPSHOTS: Self = Self(3);
     /// This build's own.
-    const OWN: Self = Self::MANAGED;
+    const OWN: Self = Self::SNAPSHOTS;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {

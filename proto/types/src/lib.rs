@@ -8,6 +8,7 @@
 
 pub mod bucket;
 pub mod chunk;
+pub mod cover;
 pub mod duration;
 pub mod fault;
 pub mod geometry;
@@ -22,15 +23,16 @@ pub mod volume_limits;
 mod written;
 
 pub use bucket::Bucket;
-pub use chunk::{ChunkCommand, ChunkId, ChunkOp, FenceTag};
+pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
+pub use cover::Cover;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
 pub use ids::{
-    ChunkIndex, ChunkserverId, CopysetId, Epoch, ReplicaId, RequestId, SegmentIndex, Seq, VolumeId,
+    ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, ReplicaId, RequestId, SegmentIndex, Seq, VolumeId,
 };
 pub use level::{ClusterLevel, Level, Versions};
 pub use range::{ByteRange, ChunkRange, Extent};
 pub use request::{BlockOp, BlockRequest, Completion};
 pub use size::ByteSize;
-pub use volume::{OnUnavailable, VolumeName};
+pub use volume::{OnUnavailable, SnapshotName, VolumeName};
 pub use volume_limits::{LimitChange, LimitChanges, VolumeLimits};

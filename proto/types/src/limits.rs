@@ -31,3 +31,9 @@ const _: () = assert!(
 );
 const _: () = assert!(VOLUME_BYTES_MAX / CHUNK_BYTES as u64 <= u32::MAX as u64);
 const _: () = assert!(REQUEST_BYTES_MAX as u64 <= VOLUME_INFLIGHT_BYTES);
+/// Bytes of an eighth of a chunk: the step in which changes are remembered and backed up.
+pub const EIGHTH_BYTES: u32 = CHUNK_BYTES / 8;
+/// Most snapshots of a volume. Each may keep a map for each chunk.
+pub const VOLUME_SNAPSHOTS_MAX: usize = 256;
+/// Most layers below a clone. Each may cost a read one more round trip.
+pub const LAYERS_MAX: usize = 8;

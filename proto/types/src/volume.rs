@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// A valid volume name: 1 to 255 bytes of letters, digits, `.`, `_`, `-`, `:` and `/`. It starts with a letter or digit, and has no empty,
-/// `.` or `..` path parts, so that it is safe in logs, URIs and file names. The name of an RBD image, `rbd:…`, may also contain `@`,
-/// before the name of a snapshot.
+/// `.` or `..` path parts, so that it is safe in logs, URIs and file names. `VOLUME@SNAPSHOT` names the read-only volume
+/// that a snapshot is.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeName(String);
 
@@ -17,6 +17,12 @@ impl VolumeName {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Splits `VOLUME@SNAPSHOT`; `None` if this names no snapshot.
+    pub fn snapshot(&self) -> Option<(Self, SnapshotName)> {
+        let (volume, snapshot) = self.0.split_once('@')?;
+        Some((volume.parse().ok()?, snapshot.parse().ok()?))
+    }
 }
 
 impl FromStr for VolumeName {
@@ -24,14 +30,20 @@ impl FromStr for VolumeName {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let is_rbd = text.starts_with("rbd:");
+        let volume = match text.split_once('@') {
+            Some((volume, snapshot)) if !is_rbd && !text.starts_with("file:") => {
+                snapshot.parse::<SnapshotName>().map(|_| volume)?
+            }
+            _ => text,
+        };
         let allowed = |c: char| {
             c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '/') || (is_rbd && c == '@')
         };
         let fits = !text.is_empty()
             && text.len() <= VOLUME_NAME_BYTES_MAX
             && text.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(allowed)
-            && text.split('/').all(|part| !matches!(part, "" | "." | ".."));
+            && volume.chars().all(allowed)
+            && volume.split('/').all(|part| !matches!(part, "" | "." | ".."));
         if fits {
             return Ok(Self(text.to_owned()));
         }
@@ -44,6 +56,42 @@ impl FromStr for VolumeName {
 }
 
 impl fmt::Display for VolumeName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The name of a snapshot within its volume: 1 to 128 letters, digits, `.`, `_`, `-`, `+` and `:`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct SnapshotName(String);
+
+impl SnapshotName {
+    /// Longest name, bytes. CSI asks for so many.
+    const BYTES_MAX: usize = 128;
+
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for SnapshotName {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+' | ':');
+        if (1..=Self::BYTES_MAX).contains(&text.len()) && text.chars().all(allowed) {
+            return Ok(Self(text.to_owned()));
+        }
+        let shown: String = text.chars().take(64).collect();
+        Err(format!(
+            "not a snapshot name: value={shown:?}; use 1 to {} letters, digits, '.', '_', '-', '+' and ':'",
+            Self::BYTES_MAX
+        ))
+    }
+}
+
+impl fmt::Display for SnapshotName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }

@@ -1,8 +1,9 @@
 //! Encodes the meta of chunk requests and replies, and the payload of a status reply. Called by the cluster client and the chunkserver. Has
 //! no side effects. Must never know how frames are sent.
 //!
-//! Request, 64 bytes little-endian: version u8 | op u8 | 0 u16 | copyset u32 | volume u64 | chunk index u32 |
-//! offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | 0 u64.
+//! Request, 64 bytes little-endian: version u8 | op u8 | flags u16 | copyset u32 | volume u64 | chunk index u32 |
+//! offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64. Flags: 1 snapshot, 2 layered. Version 1 has zeros for
+//! flags and era.
 //! Reply, 8 bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none).
 //! Extent, 8 bytes: length u32 | flags u32 (1: hole, 2: zero).
 
@@ -10,13 +11,14 @@ use crate::fault;
 use bytes::{BufMut, Bytes, BytesMut};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Extent, Fault,
-    FenceTag, Level, Seq, Versions, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
+    Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
 };
 
 /// Versions of these encodings.
 const VERSIONS: Versions = Versions::new(&[
-    (1, Level::FIRST), // the first
+    (2, Level::SNAPSHOTS), // eras and layers
+    (1, Level::FIRST),     // the first
 ]);
 /// Bytes of a request's meta.
 pub const REQUEST_BYTES: usize = 64;
@@ -27,6 +29,8 @@ pub const EXTENT_BYTES: usize = 8;
 /// Most extents in one answer: one for each 512-byte sector of a chunk.
 pub const EXTENTS_MAX: usize = CHUNK_BYTES as usize / 512;
 
+const SNAPSHOT: u16 = 1;
+const LAYERED: u16 = 2;
 const HOLE: u32 = 1;
 const ZERO: u32 = 2;
 
@@ -57,6 +61,9 @@ const fn op_number(op: ChunkOp) -> u8 {
         ChunkOp::Discard => 4,
         ChunkOp::Status => 5,
         ChunkOp::Peek => 6,
+        ChunkOp::Fill => 7,
+        ChunkOp::Cover => 8,
+        ChunkOp::Changes => 9,
     }
 }
 
@@ -68,16 +75,27 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
         4 => ChunkOp::Discard,
         5 => ChunkOp::Status,
         6 => ChunkOp::Peek,
+        7 => ChunkOp::Fill,
+        8 => ChunkOp::Cover,
+        9 => ChunkOp::Changes,
         _ => return None,
     })
 }
 
-/// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`.
+/// The first level that has a command. The cluster has reached it, even if this process has not heard so yet.
+pub fn level_of(command: &ChunkCommand) -> Level {
+    let is_old = command.view == View::PLAIN
+        && !matches!(command.op, ChunkOp::Fill | ChunkOp::Cover | ChunkOp::Changes);
+    if is_old { Level::FIRST } else { Level::SNAPSHOTS }
+}
+
+/// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`, or of [`level_of`] if that is newer.
 pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
     let mut meta = BytesMut::with_capacity(REQUEST_BYTES);
+    let (level, View { era, snapshot, layered }) = (level.max(level_of(command)), command.view);
     meta.put_u8(VERSIONS.at(level) as u8);
     meta.put_u8(op_number(command.op));
-    meta.put_u16_le(0);
+    meta.put_u16_le((SNAPSHOT * u16::from(snapshot)) | (LAYERED * u16::from(layered)));
     meta.put_u32_le(command.copyset.get());
     meta.put_u64_le(command.chunk.volume.get());
     meta.put_u32_le(command.chunk.index.get());
@@ -87,7 +105,7 @@ pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
     meta.put_u64_le(command.fence.epoch.get());
     meta.put_u64_le(command.fence.seq.get());
     meta.put_u64_le(command.fence.floor.get());
-    meta.put_u64_le(0);
+    meta.put_u64_le(if level < Level::SNAPSHOTS { 0 } else { era.get() });
     meta.freeze()
 }
 
@@ -100,9 +118,13 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
     let bytes: &[u8; REQUEST_BYTES] = meta.try_into().map_err(|_| DecodeError::Length(meta.len()))?;
     let (offset, length) = (u32_at(bytes, 20), u32_at(bytes, 24));
     let bad = |field, value| DecodeError::Field { field, value };
-    let reserved = u64::from(u16::from_le_bytes([bytes[2], bytes[3]]))
-        | u64::from(u32_at(bytes, 28))
-        | u64_at(bytes, 56);
+    let flags = u16::from_le_bytes([bytes[2], bytes[3]]);
+    let (era, unused) = match (bytes[0], u64_at(bytes, 56)) {
+        (1, zero) => (Era::FIRST, zero | u64::from(flags)),
+        (_, era @ (0 | u64::MAX)) => return Err(bad("era", era)),
+        (_, era) => (Era::new(era), u64::from(flags & !(SNAPSHOT | LAYERED))),
+    };
+    let reserved = unused | u64::from(u32_at(bytes, 28));
     if reserved != 0 {
         return Err(bad("reserved bytes", reserved));
     }
@@ -117,6 +139,7 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
         range: ChunkRange::new(offset, length)
             .ok_or_else(|| bad("range end", u64::from(offset) + u64::from(length)))?,
         fence: FenceTag { epoch: Epoch::new(u64_at(bytes, 32)), seq: Seq::new(seq), floor: Seq::new(floor) },
+        view: View { era, snapshot: flags & SNAPSHOT != 0, layered: flags & LAYERED != 0 },
     })
 }
 
@@ -141,7 +164,7 @@ impl Reply {
     /// Encodes the meta: [`REPLY_BYTES`] bytes, in the version of `level`.
     pub fn encode(&self, level: Level) -> Bytes {
         // The most frequent answer needs no allocation.
-        const DONE: &[u8; REPLY_BYTES] = &[1, 0, 0, 0, 0, 0, 0, 0];
+        const DONE: &[u8; REPLY_BYTES] = &[2, 0, 0, 0, 0, 0, 0, 0];
         let version = VERSIONS.at(level) as u8;
         if *self == Self::DONE && version == DONE[0] {
             return Bytes::from_static(DONE);

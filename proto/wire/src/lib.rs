@@ -15,6 +15,7 @@ pub mod connection;
 pub mod fault;
 pub mod frame;
 pub mod greeting;
+pub mod layered;
 pub mod outbox;
 pub mod version;
 

@@ -25,6 +25,8 @@ pub enum Version {
     V2 = 2,
     /// The frames of version 2. It belongs to a level that only changes the metadata.
     V3 = 3,
+    /// Chunk requests have eras.
+    V4 = 4,
 }
 
 /// The version that belongs to a level.
