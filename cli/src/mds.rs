@@ -280,6 +280,7 @@ impl MdsClient {
             block_size,
             on_unavailable: on_unavailable.to_string(),
             limits: limits.to_string(),
+            provisional: false,
         };
         let volume = volume(
             self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
@@ -369,7 +370,7 @@ impl MdsClient {
 
     /// Deletes a volume; `force` as in [`rename`](Self::rename).
     pub async fn delete(&self, name: &VolumeName, force: bool) -> anyhow::Result<()> {
-        let request = pb::DeleteVolumeRequest { name: name.to_string(), force };
+        let request = pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: String::new() };
         self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
             .await
             .map(drop)

@@ -149,9 +149,11 @@ struct Joined {
 impl Joined {
     fn new(op: ChunkOp) -> Self {
         let answer = match op {
-            ChunkOp::Read | ChunkOp::Peek => EngineAnswer::Data(Vec::new()),
+            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Cover | ChunkOp::Changes => {
+                EngineAnswer::Data(Vec::new())
+            }
             ChunkOp::Status => EngineAnswer::Extents(Vec::new()),
-            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard => EngineAnswer::Done,
+            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => EngineAnswer::Done,
         };
         Self { answer, fault: None, has_holes: false }
     }

@@ -124,6 +124,7 @@ mod tests {
             op: ChunkOp::Write,
             range: ChunkRange::whole(),
             fence: FenceTag { epoch, seq: Seq::new(5), floor: Seq::new(4) },
+            view: spline_types::View::PLAIN,
         });
         for command in [fence, delete, chunk] {
             assert_eq!(Command::decode(&command.encode(Bytes::new(), Level::FIRST).meta), Ok(command));

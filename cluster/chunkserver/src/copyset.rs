@@ -167,6 +167,7 @@ impl Copyset {
             // The peer that asked checks the data against its own checksum, or by how far this replica has
             // applied the log.
             ChunkOp::Peek => self.read_here(command).await.map_err(fault_of_store),
+            ChunkOp::Fill | ChunkOp::Cover | ChunkOp::Changes => Err(Fault::Unsupported),
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard => self.change(command, payload).await,
         }
     }

@@ -292,7 +292,14 @@ impl Peer<'_> {
 /// Sends a peek to a peer, and returns the answer.
 async fn ask(shared: &Shared, caller: &Caller, chunk: ChunkId, range: ChunkRange) -> Option<Bytes> {
     let fence = FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() };
-    let command = ChunkCommand { copyset: shared.copyset, chunk, op: ChunkOp::Peek, range, fence };
+    let command = ChunkCommand {
+        copyset: shared.copyset,
+        chunk,
+        op: ChunkOp::Peek,
+        range,
+        fence,
+        view: spline_types::View::PLAIN,
+    };
     let deadline = tokio::time::Instant::now() + PEEK_LIMIT;
     let meta = |level| encode_request(&command, level);
     let frame = caller.call(Kind::ChunkRequest, meta, Vec::new(), deadline).await.ok()?;

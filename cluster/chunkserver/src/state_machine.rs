@@ -229,7 +229,12 @@ impl Shared {
             ChunkOp::Write => self.store.write(chunk, range, payload, merge, patience),
             ChunkOp::WriteZeroes => self.store.write_zeroes(chunk, range, merge, patience),
             ChunkOp::Discard => self.store.discard(chunk, range, merge, patience),
-            ChunkOp::Read | ChunkOp::Status | ChunkOp::Peek => Ok(()),
+            ChunkOp::Read
+            | ChunkOp::Status
+            | ChunkOp::Peek
+            | ChunkOp::Fill
+            | ChunkOp::Cover
+            | ChunkOp::Changes => Ok(()),
         }
     }
 }

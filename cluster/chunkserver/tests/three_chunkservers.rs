@@ -228,7 +228,14 @@ impl Client {
                 let fence = FenceTag { epoch: Epoch::new(epoch), seq, floor: seq };
                 let chunk = ChunkId { volume: VolumeId::new(5), index: ChunkIndex::new(2) };
                 let range = ChunkRange::new(at, len).expect("inside");
-                let command = ChunkCommand { copyset: CopysetId::new(COPYSET), chunk, op, range, fence };
+                let command = ChunkCommand {
+                    copyset: CopysetId::new(COPYSET),
+                    chunk,
+                    op,
+                    range,
+                    fence,
+                    view: spline_types::View::PLAIN,
+                };
                 let payload =
                     Some(Bytes::copy_from_slice(payload)).filter(|p| !p.is_empty()).into_iter().collect();
                 let deadline = (Instant::now() + Duration::from_secs(2)).into();

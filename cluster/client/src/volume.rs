@@ -291,7 +291,8 @@ impl<N: Network> Session<N> {
     ) -> Step {
         let attempt = self.attempts.begin(span.copyset);
         let &Span { copyset, chunk, op, range } = span;
-        let command = ChunkCommand { copyset, chunk, op, range, fence: attempt.fence };
+        let command =
+            ChunkCommand { copyset, chunk, op, range, fence: attempt.fence, view: spline_types::View::PLAIN };
         let deadline = until(self.config.attempt_timeout, progress.give_up_at);
         let outcome = self.network.attempt(address, &command, payload.to_vec(), deadline).await;
         if let Ok(Answer { result: Ok(_), .. }) = outcome {
@@ -349,6 +350,8 @@ fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
     };
     match span.op {
         ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard => Ok(SpanAnswer::Written),
+        ChunkOp::Fill => Ok(SpanAnswer::Written),
+        ChunkOp::Cover | ChunkOp::Changes => Ok(SpanAnswer::Data(data)),
         ChunkOp::Read | ChunkOp::Peek => {
             fits(data.len() == span.range.length() as usize, "wrong number of bytes")?;
             Ok(SpanAnswer::Data(data))

@@ -53,12 +53,14 @@ impl Chunks for Memory {
         let range = span.range.offset() as usize..span.range.end() as usize;
         let chunk = chunks.entry(span.chunk).or_insert_with(|| vec![0; CHUNK_BYTES as usize]);
         Ok(match op {
-            ChunkOp::Read | ChunkOp::Peek => SpanAnswer::Data(Bytes::copy_from_slice(&chunk[range])),
+            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Cover | ChunkOp::Changes => {
+                SpanAnswer::Data(Bytes::copy_from_slice(&chunk[range]))
+            }
             ChunkOp::Write => {
                 chunk[range].copy_from_slice(&payload);
                 SpanAnswer::Written
             }
-            ChunkOp::WriteZeroes | ChunkOp::Discard => {
+            ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
                 chunk[range].fill(0);
                 SpanAnswer::Written
             }

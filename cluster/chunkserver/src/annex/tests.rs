@@ -73,7 +73,14 @@ impl Bench {
 fn write(offset: u32, data: Vec<u8>) -> LogCommand {
     let fence = FenceTag { epoch: Epoch::new(1), seq: Seq::new(1), floor: Seq::new(1) };
     let range = ChunkRange::new(offset, data.len() as u32).expect("inside");
-    let command = ChunkCommand { copyset: CopysetId::new(4), chunk: ID, op: ChunkOp::Write, range, fence };
+    let command = ChunkCommand {
+        copyset: CopysetId::new(4),
+        chunk: ID,
+        op: ChunkOp::Write,
+        range,
+        fence,
+        view: spline_types::View::PLAIN,
+    };
     Command::Chunk(command).encode(data.into(), Level::FIRST)
 }
 

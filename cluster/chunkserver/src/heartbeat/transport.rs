@@ -233,6 +233,7 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
             .map(|(volume, bytes)| pb::VolumeUsage { volume_id: volume.get(), bytes })
             .collect(),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
+        orders_done: Vec::new(),
     }
 }
 

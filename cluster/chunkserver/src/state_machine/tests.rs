@@ -73,7 +73,14 @@ fn chunk(volume: u64, index: u32) -> ChunkId {
 fn write(chunk: ChunkId, epoch: u64, seq: u64, floor: u64, length: u32) -> Command {
     let fence = FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(floor) };
     let range = ChunkRange::new(0, length).expect("inside");
-    Command::Chunk(ChunkCommand { copyset: COPYSET, chunk, op: ChunkOp::Write, range, fence })
+    Command::Chunk(ChunkCommand {
+        copyset: COPYSET,
+        chunk,
+        op: ChunkOp::Write,
+        range,
+        fence,
+        view: spline_types::View::PLAIN,
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,14 @@ impl Change {
 
     pub(crate) fn command(&self, copyset: CopysetId) -> ChunkCommand {
         let fence = FenceTag { epoch: Epoch::new(1), seq: Seq::new(1), floor: Seq::new(1) };
-        ChunkCommand { copyset, chunk: chunk(self.chunk), op: self.op, range: self.range, fence }
+        ChunkCommand {
+            copyset,
+            chunk: chunk(self.chunk),
+            op: self.op,
+            range: self.range,
+            fence,
+            view: spline_types::View::PLAIN,
+        }
     }
 
     /// Returns the window after this change.

@@ -43,6 +43,7 @@ impl pb::sessions_server::Sessions for Service {
                 given_back: opened.given_back,
                 history: now.history,
                 revision: now.index,
+                ..Default::default()
             })
         })
         .await

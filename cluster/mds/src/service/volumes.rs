@@ -127,5 +127,6 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
             // Rounded up, because 0 means that the lease has expired.
             lease_left_ms: info.lease_left.as_micros().div_ceil(1000) as u64,
         }),
+        ..Default::default()
     }
 }

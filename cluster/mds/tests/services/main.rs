@@ -221,7 +221,10 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     );
     lab.volumes.rename(rename("c")).await.expect("renamed");
     assert_eq!(lab.get("a").await, Err(Code::NotFound));
-    lab.volumes.delete(pb::DeleteVolumeRequest { name: "b".into(), force: false }).await.expect("deleted");
+    lab.volumes
+        .delete(pb::DeleteVolumeRequest { name: "b".into(), force: false, snapshots: String::new() })
+        .await
+        .expect("deleted");
     let listed =
         lab.volumes.list(pb::ListVolumesRequest::default()).await.expect("lists").into_inner().volumes;
     assert_eq!(listed.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["c"]);
@@ -256,7 +259,7 @@ async fn a_session_is_exclusive_while_its_lease_is_alive() {
     assert!(lab.renew("g1", volume, 1).await.lost);
     assert!(!lab.renew("g1", volume, 2).await.lost);
     assert!(lab.renew("g2", volume, 2).await.lost, "another gateway's session");
-    let delete = pb::DeleteVolumeRequest { name: "a".into(), force: false };
+    let delete = pb::DeleteVolumeRequest { name: "a".into(), force: false, snapshots: String::new() };
     assert_eq!(
         lab.volumes.delete(delete.clone()).await.expect_err("in use").code(),
         Code::FailedPrecondition
@@ -325,7 +328,8 @@ async fn a_volume_whose_gateway_is_silent_is_deleted_and_renamed_by_force_only()
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let rename = |force| pb::RenameVolumeRequest { name: "a".into(), new_name: "b".into(), force };
-    let delete = |name: &str, force| pb::DeleteVolumeRequest { name: name.into(), force };
+    let delete =
+        |name: &str, force| pb::DeleteVolumeRequest { name: name.into(), force, snapshots: String::new() };
     for refused in [
         lab.volumes.rename(rename(false)).await.expect_err("a guest may write"),
         lab.volumes.delete(delete("a", false)).await.expect_err("a guest may write"),
@@ -393,7 +397,10 @@ async fn a_session_is_resumed_unless_another_gateway_had_the_volume_since() {
     lab.resume("a", "g9", 8).await.expect_err("there was no such session");
     // Another volume with this name is not the one that was open, even after it was opened itself.
     lab.sessions.close(close(7)).await.expect("closed");
-    lab.volumes.delete(pb::DeleteVolumeRequest { name: "a".into(), force: false }).await.expect("deleted");
+    lab.volumes
+        .delete(pb::DeleteVolumeRequest { name: "a".into(), force: false, snapshots: String::new() })
+        .await
+        .expect("deleted");
     lab.create("a", GIB).await.expect("created");
     lab.resume("a", "g9", 7).await.expect_err("a session of the volume before");
     for _ in 0..3 {
@@ -584,7 +591,10 @@ async fn segments_are_allocated_once_and_their_space_comes_back() {
     assert_eq!(lab.allocate(volume, epoch, 1).await, Err(Code::FailedPrecondition), "an old epoch");
     let close = pb::CloseSessionRequest { volume_id: volume, epoch: reopened.epoch };
     lab.sessions.close(close).await.expect("closed");
-    lab.volumes.delete(pb::DeleteVolumeRequest { name: "a".into(), force: false }).await.expect("deleted");
+    lab.volumes
+        .delete(pb::DeleteVolumeRequest { name: "a".into(), force: false, snapshots: String::new() })
+        .await
+        .expect("deleted");
     for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
         let reply = lab.heartbeat(id, port, Vec::new()).await;
         assert_eq!(reply.reclaims.len(), 1, "for the copyset of the segment that it leads");

@@ -13,6 +13,7 @@ fn command() -> ChunkCommand {
         op: ChunkOp::Write,
         range: ChunkRange::new(0x1000, 0x200).expect("inside"),
         fence: FenceTag { epoch: Epoch::new(0x44), seq: Seq::new(0x66), floor: Seq::new(0x55) },
+        view: spline_types::View::PLAIN,
     }
 }
 
@@ -82,8 +83,7 @@ proptest! {
             chunk: ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) },
             op,
             range,
-            fence: FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(seq.saturating_sub(below)) },
-        };
+            fence: FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(seq.saturating_sub(below)) }, view: spline_types::View::PLAIN};
         prop_assert_eq!(decode_request(&encode_request(&command, LEVEL)), Ok(command));
     }
 
