@@ -2,6 +2,7 @@
 //! chunkservers, and more [`metadata`] servers.
 
 pub mod metadata;
+mod snapshots;
 
 use crate::export::Export;
 use crate::process::Process;

@@ -31,6 +31,18 @@ fn golden_request() {
 }
 
 #[test]
+fn an_era_needs_version_2_whatever_level_is_known() {
+    let cut =
+        ChunkCommand { view: View { era: Era::new(0x77), snapshot: false, layered: true }, ..command() };
+    let mut golden = encode_request(&command(), LEVEL).to_vec();
+    (golden[0], golden[2], golden[56]) = (2, 2, 0x77);
+    assert_eq!(encode_request(&cut, LEVEL), golden);
+    assert_eq!(decode_request(&golden), Ok(cut));
+    golden[56] = 0;
+    assert_eq!(decode_request(&golden), Err(DecodeError::Field { field: "era", value: 0 }));
+}
+
+#[test]
 fn golden_replies_and_extents() {
     assert_eq!(Reply::DONE.encode(LEVEL)[..], [1, 0, 0, 0, 0, 0, 0, 0]);
     let fault = Fault::Unavailable(Unavailable::NotLeader);
@@ -59,7 +71,7 @@ fn what_can_not_be_is_refused() {
         Reply::decode(&[1, 0, 99, 0, 0, 0, 0, 0]),
         Err(DecodeError::Field { field: "fault", value: 99 })
     );
-    assert_eq!(Reply::decode(&[2, 0, 0, 0, 0, 0, 0, 0]), Err(DecodeError::Version(2)));
+    assert_eq!(Reply::decode(&[3, 0, 0, 0, 0, 0, 0, 0]), Err(DecodeError::Version(3)));
     assert_eq!(Reply::decode(&[]), Err(DecodeError::Length(0)));
     let extents = |bytes: &[u8]| decode_extents(bytes).is_err();
     assert!(extents(&[0; 8]) && extents(&[1, 0, 0, 0, 4, 0, 0, 0]) && extents(&[1; 7]));
@@ -68,14 +80,14 @@ fn what_can_not_be_is_refused() {
 }
 
 fn ops() -> impl Strategy<Value = ChunkOp> {
-    (1u8..=6).prop_map(|number| op_of(number).expect("known"))
+    (1u8..=9).prop_map(|number| op_of(number).expect("known"))
 }
 
 proptest! {
     #[test]
     fn requests_survive_the_round_trip(
         op in ops(), copyset: u32, volume: u64, index: u32, offset in 0..CHUNK_BYTES, length in 0..CHUNK_BYTES,
-        epoch: u64, seq: u64, below: u64,
+        epoch: u64, seq: u64, below: u64, era in 1..4u64, snapshot: bool, layered: bool,
     ) {
         let range = ChunkRange::new(offset, length.min(CHUNK_BYTES - offset)).expect("inside");
         let command = ChunkCommand {
@@ -83,7 +95,9 @@ proptest! {
             chunk: ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) },
             op,
             range,
-            fence: FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(seq.saturating_sub(below)) }, view: spline_types::View::PLAIN};
+            fence: FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(seq.saturating_sub(below)) },
+            view: View { era: Era::new(era), snapshot, layered },
+        };
         prop_assert_eq!(decode_request(&encode_request(&command, LEVEL)), Ok(command));
     }
 

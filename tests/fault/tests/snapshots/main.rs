@@ -1,0 +1,3 @@
+//! Snapshots, clones and backups, with real processes. One file for each aspect.
+
+mod stage;
