@@ -189,7 +189,7 @@ mod tests {
             assert_eq!(known.is_known(), Ok(()));
         }
         let refused = Level::new(9).is_known().expect_err("newer");
-        assert!(refused.ends_with("level=9 known=0-2") && refused.contains("install"), "{refused}");
+        assert!(refused.ends_with("level=9 known=0-3") && refused.contains("install"), "{refused}");
         assert_eq!(Level::NAMED.is_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.is_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");

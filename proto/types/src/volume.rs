@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn names_are_checked() {
-        for good in ["disk0", "vm/web-1/root", "a", "A.b_c:d", "rbd:vms/web1@monday"] {
+        for good in ["disk0", "vm/web-1/root", "a", "A.b_c:d", "a@b", "rbd:vms/web1@monday"] {
             assert!(good.parse::<VolumeName>().is_ok(), "{good}");
         }
         let long = "x".repeat(256);
@@ -158,7 +158,11 @@ mod tests {
             "a/",
             "-rf",
             "a b",
-            "a@b",
+            "a@",
+            "@b",
+            "a@b@c",
+            "a@b/c",
+            "a/..@b",
             "a\n",
             "ä",
             "a\0",

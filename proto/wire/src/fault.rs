@@ -52,7 +52,7 @@ mod tests {
     #[test]
     fn every_number_survives_the_round_trip() {
         let known: Vec<u16> = (0..=u16::MAX).filter(|&n| fault_of(n).is_some()).collect();
-        assert_eq!(known, [1, 2, 3, 4, 16, 17, 18, 19, 20, 32, 33, 34, 48]);
+        assert_eq!(known, [1, 2, 3, 4, 5, 6, 16, 17, 18, 19, 20, 32, 33, 34, 48]);
         for number in known {
             assert_eq!(fault_of(number).map(number_of), Some(number));
         }

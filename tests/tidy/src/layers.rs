@@ -38,6 +38,13 @@ const NEVER: &[(&str, &[&str], &str)] = &[
         &["spline-raft", "spline-chunkserver", "spline-mds", "openraft*"],
         "clients know contracts, not servers",
     ),
+    (
+        "spline-worker",
+        &["spline-raft", "spline-chunkserver", "spline-mds"],
+        "clients know contracts, not servers",
+    ),
+    ("spline-gateway", &["spline-backup", "object_store"], "only workers talk to backup stores"),
+    ("spline-mds", &["spline-backup", "object_store"], "only workers talk to backup stores"),
     ("spline-chunkserver", &["spline-mds", "spline-gateway", "spline-nebd"], "they talk by rpc"),
     ("spline-mds", &["spline-chunkserver", "spline-gateway", "spline-nebd"], "they talk by rpc"),
 ];
@@ -56,6 +63,8 @@ const LEVELS: &[(&str, u8)] = &[
     ("spline-rbd", 1),
     ("spline-client", 2),
     ("spline-raft", 2),
+    ("spline-backup", 2),
+    ("spline-worker", 3),
     ("spline-nebd", 3),
     ("spline-gateway", 3),
     ("spline-chunkserver", 3),
