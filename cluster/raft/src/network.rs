@@ -191,6 +191,8 @@ impl NetSnapshot<TypeConfig> for Client {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let send = async {
             let Ok(link) = self.peer.link().await else {
+                // It may hold disk space.
+                drop(snapshot);
                 self.peer.link_within(SNAPSHOT_AWAY_LIMIT).await.map_err(unreachable)?;
                 // The log after this snapshot may have been purged meanwhile. The next attempt has the newest one.
                 return Err(unreachable("peer was away"));

@@ -43,6 +43,13 @@ const FINISH_LIMIT: Duration = Duration::from_secs(120);
 /// even if many transfers share the limit.
 const SILENCE_LIMIT: Duration = Duration::from_secs(120);
 
+/// Most bytes of a manifest that fit into one message.
+const MANIFEST_STEP: usize = 32 << 20;
+/// Most bytes of a manifest, which both sides keep in memory.
+const MANIFEST_BYTES_MAX: usize = 1 << 30;
+/// The front of a longer manifest is sent ahead, in items with this number. Builds that do not know it refuse them.
+const MANIFEST_ITEM: u32 = u32::MAX;
+
 const REPLACED: &str = "this snapshot transfer was replaced by another one";
 const INSTALLING: &str = "another snapshot is being installed, try again";
 
@@ -65,7 +72,12 @@ pub(crate) async fn send(
     };
     let session = session_number(to.group);
     let mut sending = receivers.begin(to.node, snapshot.meta.last_log_id.map_or(0, |id| id.index));
-    let manifest = source.manifest().await.map_err(failed)?;
+    let mut manifest = source.manifest().await.map_err(failed)?;
+    while manifest.len() > MANIFEST_STEP {
+        let front =
+            Request::SnapshotItem { session, item: MANIFEST_ITEM, data: manifest.split_to(MANIFEST_STEP) };
+        written(Some(link.call(to, front, ITEM_LIMIT).await))?;
+    }
     let begin = Request::SnapshotBegin { vote, session, meta: snapshot.meta, manifest };
     let needed = match link.call(to, begin, ITEM_LIMIT).await.map_err(failed)? {
         Reply::Needs(items) => items,
@@ -99,6 +111,7 @@ pub(crate) async fn send(
         }
         taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
+    drop(source);
     sending.all_sent();
     while let Some(reply) = on_the_way.next().await {
         written(Some(reply))?;
@@ -137,6 +150,14 @@ pub(crate) struct Inbound {
     slot: Mutex<Option<Transfer>>,
     /// Held until an install has ended. Taken while `slot` is held.
     installing: Mutex<()>,
+    front: Mutex<Option<Front>>,
+}
+
+/// What was sent ahead of a long manifest.
+struct Front {
+    session: u64,
+    bytes: Vec<u8>,
+    heard: Instant,
 }
 
 struct Transfer {
@@ -152,6 +173,9 @@ impl Inbound {
     /// Gives up a transfer whose sender is silent, because the memory, files and disk space that it holds are
     /// needed elsewhere. The next transfer may still use what was received. Does not wait.
     pub(crate) fn drop_silent(&self) {
+        if let Ok(mut front) = self.front.try_lock() {
+            front.take_if(|front| front.heard.elapsed() > SILENCE_LIMIT);
+        }
         // If the slot is locked, the transfer is in use.
         let Ok(mut slot) = self.slot.try_lock() else { return };
         if let Some(gone) = slot.take_if(|transfer| transfer.heard.elapsed() > SILENCE_LIMIT) {
@@ -183,7 +207,7 @@ impl Inbound {
             Ok(Err(error)) => return Reply::Refused(error.to_string()),
             Err(reason) => return Reply::Refused(reason),
         };
-        match sink.begin(manifest).await {
+        match sink.begin(self.whole(session, manifest).await).await {
             Ok(items) => {
                 *slot = Some(Transfer { session, vote, meta, sink, heard: Instant::now() });
                 Reply::Needs(items)
@@ -192,7 +216,33 @@ impl Inbound {
         }
     }
 
+    /// Returns the manifest that ends with `rest`. If two senders have displaced each other's fronts, the sink refuses it.
+    async fn whole(&self, session: u64, rest: Bytes) -> Bytes {
+        let Some(mut front) = self.front.lock().await.take_if(|front| front.session == session) else {
+            return rest;
+        };
+        front.bytes.extend_from_slice(&rest);
+        front.bytes.into()
+    }
+
+    async fn add_front(&self, session: u64, data: &[u8]) -> Reply {
+        let mut front = self.front.lock().await;
+        let mut bytes =
+            front.take().filter(|front| front.session == session).map_or_else(Vec::new, |front| front.bytes);
+        if bytes.len() + data.len() >= MANIFEST_BYTES_MAX {
+            return Reply::Refused(format!(
+                "the manifest of the snapshot is too long: limit={MANIFEST_BYTES_MAX}"
+            ));
+        }
+        bytes.extend_from_slice(data);
+        *front = Some(Front { session, bytes, heard: Instant::now() });
+        Reply::ItemWritten
+    }
+
     pub(crate) async fn item(&self, session: u64, item: u32, data: Bytes) -> Reply {
+        if item == MANIFEST_ITEM {
+            return self.add_front(session, &data).await;
+        }
         let mut slot = self.slot.lock().await;
         let Some(transfer) = slot.as_mut().filter(|transfer| transfer.session == session) else {
             return Reply::Refused(REPLACED.to_owned());
@@ -266,6 +316,16 @@ mod tests {
         let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: true };
         let heard = Instant::now();
         Transfer { session, vote, meta: SnapshotMeta::default(), sink: Box::new(Nowhere), heard }
+    }
+
+    #[tokio::test]
+    async fn a_long_manifest_is_put_together_from_the_parts_of_its_own_transfer() {
+        let inbound = Inbound::default();
+        for (session, part) in [(1, "x"), (2, "a"), (2, "b")] {
+            assert_eq!(inbound.item(session, MANIFEST_ITEM, part.into()).await, Reply::ItemWritten);
+        }
+        assert_eq!(inbound.whole(3, "y".into()).await, "y");
+        assert_eq!(inbound.whole(2, "c".into()).await, "abc");
     }
 
     #[tokio::test(start_paused = true)]

@@ -46,6 +46,12 @@ pub trait StateMachine: Send + Sync + 'static {
     /// checkpoint, because the receiver applies the log from the checkpoint on again.
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)>;
 
+    /// Returns a reader for the state at the last `applied` entry, if the log can not be applied again to newer contents. It is then sent
+    /// in place of [`StateMachine::snapshot_source`]. `apply` waits meanwhile.
+    fn exact_source(&self, _applied: LogPosition) -> Option<Box<dyn SnapshotSource>> {
+        None
+    }
+
     /// Returns a writer that replaces this replica's state.
     fn snapshot_sink(&mut self) -> io::Result<Box<dyn SnapshotSink>>;
 
@@ -62,7 +68,7 @@ pub trait CheckpointJob: Send {
 
 /// The sending side of a snapshot.
 pub trait SnapshotSource: Send {
-    /// The list of what there is to send, in the user's encoding (at most 32 MiB). Called once, before any item is read.
+    /// The list of what there is to send, in the user's encoding (at most 1 GiB). Called once, before any item is read.
     /// `apply` continues meanwhile.
     fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
     /// Reads one item of at most 1 MiB. The manifest defines the numbers.

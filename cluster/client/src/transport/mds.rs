@@ -170,6 +170,8 @@ impl Mds {
             epoch: session.epoch.get(),
             run_since: session.run_since.get(),
             segments: session.segments.into_iter().map(segment).collect(),
+            era: 0,
+            layers: Vec::new(),
             gateway: gateway.into(),
             place: self.place.text(),
             newest_level: Level::newest().get(),

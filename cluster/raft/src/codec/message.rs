@@ -41,8 +41,8 @@ pub(crate) const ENTRIES_MAX: u64 = 1024;
 pub(crate) const BEATS_MAX: usize = 4096;
 /// Bytes of a [`Beat`]: group u32 | replica u64 | leader u64 | term u64 | committed u64.
 const BEAT_BYTES: usize = 36;
-/// Most items a snapshot may list.
-const ITEMS_MAX: usize = 1 << 20;
+/// Most items a snapshot may list: as many as fit into a frame.
+const ITEMS_MAX: usize = 8 << 20;
 /// Longest reason in a refusal, bytes.
 const REASON_MAX: usize = 512;
 

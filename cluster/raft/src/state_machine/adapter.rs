@@ -228,6 +228,10 @@ impl<S: StateMachine> RaftStateMachine<TypeConfig> for Adapter<S> {
             let meta = self.recovered.clone();
             return Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::Local }));
         }
+        if let Some(source) = self.applied.and_then(|applied| self.machine.exact_source(position(&applied))) {
+            let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+            return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Source(source) }));
+        }
         let (checkpoint, source) = self.machine.snapshot_source()?;
         let meta = to_meta(&checkpoint)?;
         Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::Source(source) }))
