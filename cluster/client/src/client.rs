@@ -1,18 +1,22 @@
 //! The client of one cluster: everything that all sessions of a process share. Called by the gateway's cluster engine. Must never know
 //! guests' requests.
 
+use crate::eras::follow::Followers;
 use crate::fencing::{Turns, Unfinished};
+use crate::layers::{Layer, copysets_of};
 use crate::meta::{MetaError, OpenOptions, OpenedSession, Renewal};
 use crate::metrics::Metrics;
 use crate::route::Routes;
 use crate::testimony::Testimonies;
 use crate::transport::Transport;
-use crate::volume::VolumeClient;
+use crate::volume::{Session, VolumeClient};
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::Leader;
-use spline_types::{ChunkserverId, CopysetId, Epoch, Fault, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{
+    ChunkserverId, CopysetId, Epoch, Fault, OnUnavailable, SegmentIndex, VolumeId, VolumeName,
+};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -73,6 +77,7 @@ struct Shared {
     unfinished: Unfinished,
     turns: Turns,
     testimonies: Testimonies,
+    followers: Arc<Followers<Transport>>,
 }
 
 impl ClusterClient {
@@ -85,6 +90,7 @@ impl ClusterClient {
         let (unfinished, turns) = (Unfinished::default(), Turns::default());
         Self {
             shared: Arc::new(Shared {
+                followers: Followers::new(network.clone()),
                 config,
                 network,
                 routes,
@@ -125,8 +131,7 @@ impl ClusterClient {
         options: OpenOptions,
     ) -> Result<OpenedSession, MetaError> {
         let opened = self.shared.network.mds.open(volume, gateway, options).await?;
-        let copysets: HashSet<CopysetId> = opened.segments.values().flat_map(|s| s.iter().copied()).collect();
-        self.learn_routes(copysets).await;
+        self.learn_routes(all_copysets(&opened)).await;
         Ok(opened)
     }
 
@@ -186,15 +191,25 @@ impl ClusterClient {
 
     /// Returns the data path of an opened session.
     pub fn session(&self, opened: &OpenedSession) -> VolumeClient {
+        VolumeClient::new(opened, self.clone())
+    }
+
+    /// Returns a data path without a session.
+    pub(crate) fn data_path(&self, policy: OnUnavailable, layers: Arc<[Layer]>) -> Session<Transport> {
         let Shared { config, network, routes, metrics, .. } = &*self.shared;
-        VolumeClient::new(
-            opened,
-            self.clone(),
-            config.clone(),
-            network.clone(),
-            routes.clone(),
-            metrics.clone(),
-        )
+        Session::new(config.clone(), network.clone(), routes.clone(), metrics.clone(), policy, layers)
+    }
+
+    pub(crate) fn config(&self) -> &ClientConfig {
+        &self.shared.config
+    }
+
+    pub(crate) fn network(&self) -> &Arc<Transport> {
+        &self.shared.network
+    }
+
+    pub(crate) fn followers(&self) -> &Arc<Followers<Transport>> {
+        &self.shared.followers
     }
 
     pub(crate) fn unfinished(&self) -> &Unfinished {
@@ -212,8 +227,8 @@ impl ClusterClient {
     /// Connects to the chunkservers that lead a session's copysets, so that its first requests need not wait for that. Takes `limit` at
     /// most. Chunkservers that can not be reached by then are left to the requests.
     pub async fn connect(&self, opened: &OpenedSession, limit: Duration) {
-        let copysets: HashSet<CopysetId> = opened.segments.values().flat_map(|s| s.iter().copied()).collect();
-        let leaders = copysets.into_iter().filter_map(|copyset| self.shared.routes.target(copyset, &[]));
+        let leaders =
+            all_copysets(opened).into_iter().filter_map(|copyset| self.shared.routes.target(copyset, &[]));
         let addresses: HashSet<SocketAddr> = leaders.map(|(_, address)| address).collect();
         self.shared.network.connect(addresses, limit).await;
     }
@@ -231,7 +246,7 @@ impl ClusterClient {
     }
 
     /// Requests the unknown routes among these. A failure is no error for the caller, because spans ask again.
-    async fn learn_routes(&self, copysets: HashSet<CopysetId>) {
+    pub(crate) async fn learn_routes(&self, copysets: HashSet<CopysetId>) {
         let unknown = self.shared.routes.unknown(copysets);
         if !unknown.is_empty()
             && let Err(error) = self.shared.routes.learn(&*self.shared.network, &unknown).await
@@ -239,4 +254,9 @@ impl ClusterClient {
             tracing::warn!(%error, copysets = unknown.len(), "can not get routes of copysets, will ask again");
         }
     }
+}
+
+/// The copysets of a volume and of its layers.
+fn all_copysets(opened: &OpenedSession) -> HashSet<CopysetId> {
+    opened.segments.values().flat_map(|s| s.iter().copied()).chain(copysets_of(&opened.layers)).collect()
 }

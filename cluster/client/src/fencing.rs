@@ -5,13 +5,16 @@
 //! command for this: a copyset that is asked for the status of a chunk logs the epoch of the call before it answers
 //! (`fence_before_serve`). Must never know: which sessions need it.
 
+use crate::layers::covers::TRUST;
+use crate::layers::is_layered;
 use crate::transport::Network;
-use crate::volume::{Session, Span, SpanAnswer, VolumeClient};
+use crate::volume::{Aim, Session, Span, VolumeClient};
 use crate::{OpenedSession, SessionState};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, SegmentIndex, Unavailable, VolumeId,
+    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, Invalid, SegmentIndex, Unavailable,
+    VolumeId,
 };
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -123,7 +126,7 @@ pub enum NotFenced {
 
 impl VolumeClient {
     /// Makes the session's epoch durable in every copyset of the volume. When this returns `Ok`, no gateway with an older session can
-    /// read or write a chunk. Takes `limit` at most. Copysets reached by then need not be asked again by the volume's next session, if
+    /// read or write a chunk. Asks for `limit` at most. Copysets reached by then need not be asked again by the volume's next session, if
     /// this client opens it.
     ///
     /// # Errors
@@ -140,6 +143,10 @@ impl VolumeClient {
         let took = begun.elapsed();
         let Ok(fault) = fenced else { return Err(NotFenced::Lost) };
         self.session.metrics.fenced(asked - waiting.len(), took);
+        if !places.is_empty() {
+            // So long an older session may read a layer without asking a copyset. It may have one even if this session has none.
+            tokio::time::sleep(TRUST).await;
+        }
         if waiting.is_empty() {
             tracing::info!(%volume, %epoch, copysets = asked, ?took, "older sessions are shut out");
             return Ok(());
@@ -286,10 +293,10 @@ impl<N: Network> Session<N> {
     async fn ask(&self, (copyset, chunk): Place, give_up_at: Option<Instant>) -> Result<(), Fault> {
         let range = ChunkRange::new(0, ASKED_BYTES).ok_or(Fault::Internal)?;
         let span = Span { copyset, chunk, op: ChunkOp::Status, range };
-        match self.execute_until(span, Vec::new(), give_up_at).await {
+        let aim = Aim::Session { layered: is_layered(&self.layers, chunk.index) };
+        match self.call(span, aim, Vec::new(), give_up_at).await {
             // Damage is only found after the epoch was logged.
-            Ok(SpanAnswer::Extents(_)) | Err(Fault::Corrupt) => Ok(()),
-            Ok(_) => Err(Fault::Internal),
+            Ok(_) | Err(Fault::Corrupt | Fault::Invalid(Invalid::Uncovered)) => Ok(()),
             Err(fault) => Err(fault),
         }
     }

@@ -13,14 +13,23 @@
 //! `route` (which chunkserver) → `attempt` (fence tag) → `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out,
 //! before the first span or in the background. [`meta`] has the types for calls to the metadata server, `metrics` counts.
 //! `testimony` keeps what restored metadata must be told.
+//!
+//! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`], [`flatten`] and [`writer`] serve the worker
+//! and the command line too; `renewing` keeps their leases.
 
 pub mod client;
 pub mod fencing;
+pub mod flatten;
 pub mod meta;
+pub mod snapshot;
 pub mod volume;
+pub mod writer;
 
 mod attempt;
+mod eras;
+mod layers;
 mod metrics;
+mod renewing;
 mod retry;
 mod route;
 mod testimony;
@@ -28,5 +37,9 @@ mod transport;
 
 pub use client::{ClientConfig, ClusterClient};
 pub use fencing::NotFenced;
+pub use flatten::Flattener;
+pub use layers::Layer;
 pub use meta::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, SessionState};
+pub use snapshot::SnapshotReader;
 pub use volume::{Span, SpanAnswer, VolumeClient};
+pub use writer::VolumeWriter;

@@ -1,10 +1,11 @@
 //! Types for calls to the metadata server. Called by `client` and `route`. Must never know generated types, which are used only in
 //! `transport/mds.rs`.
 
+use crate::layers::Layer;
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
-    ChunkserverId, CopysetId, Epoch, Fault, Geometry, OnUnavailable, SegmentIndex, Unavailable, VolumeId,
-    VolumeLimits,
+    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, OnUnavailable, SegmentIndex, Unavailable,
+    VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use std::collections::HashMap;
@@ -121,6 +122,28 @@ pub struct OpenedSession {
     pub lease: Duration,
     /// The copysets of every allocated segment's chunks, 64 for each segment.
     pub segments: HashMap<SegmentIndex, Arc<[CopysetId]>>,
+    /// The era in which the session begins.
+    pub era: Era,
+    /// What lies below a clone, the nearest first. The clone has every segment of the first.
+    pub layers: Arc<[Layer]>,
+}
+
+/// The snapshot that is to be opened.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum WhichSnapshot<'a> {
+    Named(&'a VolumeName),
+    Known(VolumeId, Era),
+}
+
+/// A newly opened snapshot.
+#[derive(Debug)]
+pub(crate) struct OpenedSnapshot {
+    pub(crate) snapshot: (VolumeId, Era),
+    pub(crate) geometry: Geometry,
+    pub(crate) on_unavailable: OnUnavailable,
+    pub(crate) lease: Duration,
+    /// The snapshot itself, then those below it.
+    pub(crate) layers: Arc<[Layer]>,
 }
 
 /// The result of a renewal.

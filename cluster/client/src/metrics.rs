@@ -32,8 +32,16 @@ struct MdsLabel {
     result: &'static str,
 }
 
-const OPS: [ChunkOp; 5] =
-    [ChunkOp::Read, ChunkOp::Write, ChunkOp::WriteZeroes, ChunkOp::Discard, ChunkOp::Status];
+const OPS: [ChunkOp; 8] = [
+    ChunkOp::Read,
+    ChunkOp::Write,
+    ChunkOp::WriteZeroes,
+    ChunkOp::Discard,
+    ChunkOp::Status,
+    ChunkOp::Fill,
+    ChunkOp::Cover,
+    ChunkOp::Changes,
+];
 
 /// The client's metrics. The series of each operation are looked up once.
 pub(crate) struct Metrics {
@@ -46,6 +54,10 @@ pub(crate) struct Metrics {
     fence_seconds: Histogram,
     pub(crate) fenced_copysets: Counter,
     fencing: Gauge<i64, AtomicI64>,
+    pub(crate) cuts: Counter,
+    pub(crate) held_seconds: Histogram,
+    pub(crate) layer_reads: Counter,
+    pub(crate) cover_hits: Counter,
 }
 
 impl Metrics {
@@ -66,6 +78,11 @@ impl Metrics {
             fence_seconds: Histogram::new(exponential_buckets(1e-3, 2.0, 15)),
             fenced_copysets: Counter::default(),
             fencing: Gauge::default(),
+            cuts: Counter::default(),
+            // 1 ms to 1 s, the longest hold.
+            held_seconds: Histogram::new(exponential_buckets(1e-3, 2.0, 11)),
+            layer_reads: Counter::default(),
+            cover_hits: Counter::default(),
         };
         registry.register(
             "spline_client_request_seconds",
@@ -108,7 +125,31 @@ impl Metrics {
             "Sessions that are served while some copysets have not shut out older sessions yet",
             metrics.fencing.clone(),
         );
+        metrics.register_snapshots(registry);
         metrics
+    }
+
+    fn register_snapshots(&self, registry: &mut Registry) {
+        registry.register(
+            "spline_client_cuts",
+            "Times that a session began a new era for a snapshot",
+            self.cuts.clone(),
+        );
+        registry.register(
+            "spline_client_held_seconds",
+            "Time for which an answer was held back while several volumes were cut",
+            self.held_seconds.clone(),
+        );
+        registry.register(
+            "spline_client_layer_reads",
+            "Times that a read or a block status went on to the next layer",
+            self.layer_reads.clone(),
+        );
+        registry.register(
+            "spline_client_cover_hits",
+            "Times that it did so without a round trip, because the cover was known",
+            self.cover_hits.clone(),
+        );
     }
 
     /// Counts a span until the returned guard is dropped.
@@ -121,12 +162,13 @@ impl Metrics {
         Counted::new(&self.fencing)
     }
 
-    pub(crate) fn answered(&self, op: ChunkOp, took: Duration, fault: Option<Fault>) {
+    pub(crate) fn answered(&self, op: ChunkOp, took: Duration) {
         let place = OPS.iter().position(|&o| o == op).unwrap_or(0);
         self.latency[place].observe(took.as_secs_f64());
-        if let Some(fault) = fault {
-            self.faults.get_or_create(&FaultLabel { fault: fault.name() }).inc();
-        }
+    }
+
+    pub(crate) fn failed(&self, fault: Fault) {
+        self.faults.get_or_create(&FaultLabel { fault: fault.name() }).inc();
     }
 
     pub(crate) fn retried(&self, reason: Reason) {

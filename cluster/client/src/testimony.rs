@@ -3,6 +3,7 @@
 //!
 //! Called by `client` and `volume`. Must never know: generated types.
 
+use crate::eras::Eras;
 use crate::meta::{OpenedSession, RenewedSession, SessionState};
 use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId};
 use std::collections::HashMap;
@@ -10,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// What is known about one session now. It lives as long as the session's data path.
 #[derive(Debug)]
-pub(crate) struct Testimony(Mutex<OpenedSession>);
+pub(crate) struct Testimony(Mutex<OpenedSession>, Arc<Eras>);
 
 /// The testimonies of all sessions.
 #[derive(Debug, Default)]
@@ -22,8 +23,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Testimonies {
-    pub(crate) fn add(&self, opened: &OpenedSession) -> Arc<Testimony> {
-        let (testimony, mut all) = (Arc::new(Testimony(Mutex::new(opened.clone()))), lock(&self.0));
+    pub(crate) fn add(&self, opened: &OpenedSession, eras: Arc<Eras>) -> Arc<Testimony> {
+        let (testimony, mut all) = (Arc::new(Testimony(Mutex::new(opened.clone()), eras)), lock(&self.0));
         all.retain(|_, testimony| testimony.strong_count() > 0);
         all.insert((opened.volume, opened.epoch), Arc::downgrade(&testimony));
         testimony
@@ -58,7 +59,7 @@ impl Testimony {
     /// The session, if the metadata of `history` has not been told about it.
     pub(crate) fn owed_to(&self, history: u64) -> Option<OpenedSession> {
         let known = lock(&self.0);
-        (known.history < history).then(|| known.clone())
+        (known.history < history).then(|| OpenedSession { era: self.1.now(), ..known.clone() })
     }
 
     pub(crate) fn given_to(&self, history: u64) {

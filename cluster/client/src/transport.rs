@@ -3,7 +3,10 @@
 mod chunk;
 mod mds;
 
+pub(crate) use mds::eras::{layers_of, segments_of};
+
 use crate::client::ClientConfig;
+use crate::eras::SessionEra;
 use crate::meta::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::Outcome;
@@ -28,6 +31,12 @@ pub(crate) trait Network: Send + Sync + 'static {
 
     /// Gets the routes of copysets.
     fn routes(&self, copysets: &[CopysetId]) -> impl Future<Output = Result<RouteUpdate, MetaError>> + Send;
+
+    /// Reports the eras of sessions, and waits for orders.
+    fn follow(
+        &self,
+        sessions: &[SessionEra],
+    ) -> impl Future<Output = Result<Vec<SessionEra>, MetaError>> + Send;
 }
 
 /// The real network: wire to chunkservers, gRPC to metadata servers.
@@ -64,5 +73,9 @@ impl Network for Transport {
         let update = self.mds.routes(copysets).await?;
         self.chunks.know(&update.parties, self.mds.cluster());
         Ok(update)
+    }
+
+    async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, MetaError> {
+        self.mds.follow(sessions).await
     }
 }

@@ -6,17 +6,20 @@
 
 use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
+use crate::eras::Eras;
 use crate::fencing::Places;
+use crate::layers::covers::Covers;
+use crate::layers::{Layer, is_layered};
 use crate::meta::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
-use crate::retry::{Answer, Backoff, Step, judge};
+use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::testimony::Testimony;
 use crate::transport::{Network, Transport};
 use bytes::Bytes;
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Extent, Fault,
-    OnUnavailable, SegmentIndex, Seq, Unavailable, VolumeId,
+    ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent, Fault,
+    FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
 };
 use spline_wire::chunk::decode_extents;
 use std::net::SocketAddr;
@@ -28,6 +31,10 @@ use tokio::time::Instant;
 
 /// A span or request to the metadata server that waits this long is logged.
 const SLOW: Duration = Duration::from_secs(5);
+/// Longest attempt at a worker. Its store may be slow, so each attempt that runs out of time doubles the time of the next, up to this.
+const WORKER_ATTEMPT_MAX: Duration = Duration::from_secs(64);
+/// The fence tag of commands that need no session.
+const NO_SESSION: FenceTag = FenceTag { epoch: Epoch::new(0), seq: Seq::new(0), floor: Seq::new(0) };
 
 /// The part of one request that lies in one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +60,36 @@ pub enum SpanAnswer {
     Extents(Vec<Extent>),
 }
 
+impl SpanAnswer {
+    pub(crate) fn into_data(self) -> Result<Bytes, Fault> {
+        if let Self::Data(data) = self { Ok(data) } else { Err(Fault::Internal) }
+    }
+
+    pub(crate) fn into_extents(self) -> Result<Vec<Extent>, Fault> {
+        if let Self::Extents(extents) = self { Ok(extents) } else { Err(Fault::Internal) }
+    }
+}
+
+/// Which state of its chunk a span means.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Aim {
+    /// The present one. Each attempt has a fence tag, and the era in which it begins.
+    Session { layered: bool },
+    /// One that anybody may ask for. Late attempts do no harm.
+    Anybody(View),
+}
+
+impl Aim {
+    /// The session's chunk, which has a layer below it.
+    pub(crate) const CLONE: Self = Self::Session { layered: true };
+    /// The cover of such a chunk, to read or to fill it.
+    pub(crate) const COVER: Self = Self::Anybody(View { layered: true, ..View::PLAIN });
+
+    pub(crate) const fn snapshot(era: Era, layered: bool) -> Self {
+        Self::Anybody(View { era, snapshot: true, layered })
+    }
+}
+
 /// The data path of one session. Clones share it.
 #[derive(Clone)]
 pub struct VolumeClient {
@@ -72,26 +109,15 @@ impl std::fmt::Debug for VolumeClient {
 }
 
 impl VolumeClient {
-    pub(crate) fn new(
-        opened: &OpenedSession,
-        cluster: ClusterClient,
-        config: Arc<ClientConfig>,
-        network: Arc<Transport>,
-        routes: Arc<Routes>,
-        metrics: Arc<Metrics>,
-    ) -> Self {
-        let session = Session {
-            config,
-            network,
-            routes,
-            metrics,
-            attempts: Attempts::new(opened.epoch),
-            policy: opened.on_unavailable,
-            fence: Fence::default(),
-        };
+    pub(crate) fn new(opened: &OpenedSession, cluster: ClusterClient) -> Self {
+        let session = cluster.data_path(opened.on_unavailable, opened.layers.clone()).of(
+            opened.volume,
+            opened.epoch,
+            opened.era,
+        );
         let (volume, epoch, places) = (opened.volume, opened.epoch, Arc::new(Places::new(opened)));
         Self {
-            testimony: cluster.testimonies().add(opened),
+            testimony: cluster.testimonies().add(opened, session.eras.clone()),
             cluster,
             volume,
             epoch,
@@ -108,6 +134,19 @@ impl VolumeClient {
     /// an error a write may have been carried out completely, partly or not at all.
     pub async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
         self.session.execute(span, payload).await
+    }
+
+    /// Lets the metadata server cut the volume, until the session ends. Called once, when no older session of this gateway answers
+    /// requests any more: what that one answered after a cut would be on the wrong side of it.
+    pub fn follow_eras(&self) {
+        self.cluster.followers().add(&self.session);
+    }
+
+    /// Waits while several volumes are being cut, a second at most. Must be called between the end of each request and its answer.
+    pub async fn released(&self) {
+        if let Some(held) = self.session.eras.released().await {
+            self.session.metrics.held_seconds.observe(held.as_secs_f64());
+        }
     }
 
     /// Allocates a segment. While no metadata server answers, waits as long as the volume's policy allows.
@@ -181,10 +220,16 @@ pub(crate) struct Session<N> {
     pub(crate) attempts: Attempts,
     pub(crate) policy: OnUnavailable,
     pub(crate) fence: Fence,
+    pub(crate) eras: Arc<Eras>,
+    pub(crate) layers: Arc<[Layer]>,
+    pub(crate) covers: Covers,
 }
 
 /// The progress of one span.
 struct Progress {
+    aim: Aim,
+    /// How long the next attempt may take.
+    patience: Duration,
     /// The highest seq that was abandoned, that is, given up without a definite answer.
     abandoned: Option<Seq>,
     /// Replicas asked since the last pause.
@@ -197,29 +242,59 @@ struct Progress {
 }
 
 impl<N: Network> Session<N> {
-    pub(crate) async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
-        self.execute_until(span, payload, self.give_up_at(Instant::now())).await
+    /// A data path for commands that need no session.
+    pub(crate) fn new(
+        config: Arc<ClientConfig>,
+        network: Arc<N>,
+        routes: Arc<Routes>,
+        metrics: Arc<Metrics>,
+        policy: OnUnavailable,
+        layers: Arc<[Layer]>,
+    ) -> Self {
+        let (attempts, eras) =
+            (Attempts::new(NO_SESSION.epoch), Arc::new(Eras::new(Default::default(), Era::FIRST)));
+        let (fence, covers) = Default::default();
+        Self { config, network, routes, metrics, attempts, policy, fence, eras, layers, covers }
     }
 
-    /// As [`Session::execute`], but the span fails at `give_up_at`, not when the volume's policy says.
-    pub(crate) async fn execute_until(
+    /// Makes it the data path of a session.
+    pub(crate) fn of(self, volume: VolumeId, epoch: Epoch, era: Era) -> Self {
+        Self { attempts: Attempts::new(epoch), eras: Arc::new(Eras::new((volume, epoch), era)), ..self }
+    }
+
+    pub(crate) async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
+        if is_layered(&self.layers, span.chunk.index) {
+            // Boxed: its state is large, and would be moved with the requests of all other volumes.
+            return Box::pin(self.execute_layered(span, payload)).await;
+        }
+        let body = self
+            .call(span, Aim::Session { layered: false }, payload, self.give_up_at(Instant::now()))
+            .await?;
+        answer_of(&span, body).inspect_err(|fault| self.metrics.failed(*fault))
+    }
+
+    /// Sends a span to its copyset until there is an answer, or until `give_up_at`. Returns the answer's payload.
+    pub(crate) async fn call(
         &self,
         span: Span,
+        aim: Aim,
         payload: Vec<Bytes>,
         give_up_at: Option<Instant>,
-    ) -> Result<SpanAnswer, Fault> {
+    ) -> Result<Bytes, Fault> {
         let started = Instant::now();
         let inflight = self.metrics.enter();
-        let result = match self.fence.or_fenced(self.drive(span, payload, started, give_up_at)).await {
-            Ok(Ok(data)) => answer_of(&span, data),
-            Ok(Err(fault)) => Err(fault),
-            Err(fenced) => Err(fenced),
-        };
+        let result =
+            self.fence.or_fenced(self.drive(span, aim, payload, started, give_up_at)).await.flatten();
         if result == Err(Fault::Fenced) {
             self.fence.shut();
         }
         drop(inflight);
-        self.metrics.answered(span.op, started.elapsed(), result.as_ref().err().copied());
+        self.metrics.answered(span.op, started.elapsed());
+        match result {
+            // The usual course of a clone's requests.
+            Ok(_) | Err(Fault::Invalid(Invalid::Uncovered | Invalid::Gone)) => {}
+            Err(fault) => self.metrics.failed(fault),
+        }
         result
     }
 
@@ -234,11 +309,14 @@ impl<N: Network> Session<N> {
     async fn drive(
         &self,
         span: Span,
+        aim: Aim,
         payload: Vec<Bytes>,
         started: Instant,
         give_up_at: Option<Instant>,
     ) -> Result<Bytes, Fault> {
         let mut progress = Progress {
+            aim,
+            patience: self.config.attempt_timeout,
             abandoned: None,
             asked: Vec::new(),
             backoff: Backoff::new(&self.config),
@@ -258,10 +336,21 @@ impl<N: Network> Session<N> {
                 continue;
             };
             match self.attempt(&span, &payload, server, address, &mut progress).await {
+                // That is about a deleted volume, not about this session.
+                Step::Finish(Err(Fault::Fenced)) if matches!(aim, Aim::Anybody(_)) => {
+                    break Err(Fault::Invalid(Invalid::Gone));
+                }
                 Step::Finish(result) => break result,
                 Step::Elsewhere { reason, leader_hint } => {
                     self.metrics.retried(reason);
                     progress.asked.push(server);
+                    if span.copyset == CopysetId::WORKERS {
+                        // Workers come and go, and none of them names another.
+                        self.routes.ask(&self.network, span.copyset);
+                        if reason == Reason::Deadline {
+                            progress.patience = WORKER_ATTEMPT_MAX.min(2 * progress.patience);
+                        }
+                    }
                     self.routes.doubt(span.copyset, server);
                     if let Some(leader) = leader_hint.filter(|&leader| leader != server) {
                         self.routes.believe(span.copyset, leader);
@@ -289,19 +378,24 @@ impl<N: Network> Session<N> {
         address: SocketAddr,
         progress: &mut Progress,
     ) -> Step {
-        let attempt = self.attempts.begin(span.copyset);
         let &Span { copyset, chunk, op, range } = span;
-        let command =
-            ChunkCommand { copyset, chunk, op, range, fence: attempt.fence, view: spline_types::View::PLAIN };
-        let deadline = until(self.config.attempt_timeout, progress.give_up_at);
+        let (attempt, view) = match progress.aim {
+            Aim::Session { layered } => {
+                (Some(self.attempts.begin(copyset)), View { era: self.eras.now(), snapshot: false, layered })
+            }
+            Aim::Anybody(view) => (None, view),
+        };
+        let fence = attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence);
+        let command = ChunkCommand { copyset, chunk, op, range, fence, view };
+        let deadline = until(progress.patience, progress.give_up_at);
         let outcome = self.network.attempt(address, &command, payload.to_vec(), deadline).await;
         if let Ok(Answer { result: Ok(_), .. }) = outcome {
             self.routes.believe(copyset, server);
         }
         let judgement = judge(op, outcome);
-        if judgement.abandoned {
+        if judgement.abandoned && attempt.is_some() {
             self.metrics.abandoned.inc();
-            progress.abandoned = Some(attempt.fence.seq);
+            progress.abandoned = Some(fence.seq);
         }
         judgement.step
     }
@@ -316,8 +410,12 @@ impl<N: Network> Session<N> {
     async fn pause(&self, span: &Span, progress: &mut Progress) {
         let waited = progress.started.elapsed();
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
+            let remedy = match span.copyset {
+                CopysetId::WORKERS => "a backup; check that a worker runs and reaches the store",
+                _ => "its copyset; check that its chunkservers run",
+            };
             tracing::warn!(chunk = %span.chunk, copyset = %span.copyset, op = span.op.name(), ?waited,
-                asked = ?progress.asked, "span waits for its copyset; check that its chunkservers run");
+                asked = ?progress.asked, "span waits for {remedy}");
         }
         let pause = until(progress.backoff.pause(&mut rand::rng()), progress.give_up_at);
         let pause = pause.saturating_duration_since(Instant::now());
@@ -341,7 +439,7 @@ fn until(after: Duration, limit: Option<Instant>) -> Instant {
 }
 
 /// Checks that a reply contains what the span asked for.
-fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
+pub(crate) fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
     let fits = |fine: bool, what: &str| {
         if !fine {
             tracing::error!(chunk = %span.chunk, range = ?span.range, bytes = data.len(), "chunkserver returned an invalid answer: {what}");
@@ -349,8 +447,7 @@ fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
         if fine { Ok(()) } else { Err(Fault::Internal) }
     };
     match span.op {
-        ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard => Ok(SpanAnswer::Written),
-        ChunkOp::Fill => Ok(SpanAnswer::Written),
+        ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => Ok(SpanAnswer::Written),
         ChunkOp::Cover | ChunkOp::Changes => Ok(SpanAnswer::Data(data)),
         ChunkOp::Read | ChunkOp::Peek => {
             fits(data.len() == span.range.length() as usize, "wrong number of bytes")?;
@@ -378,7 +475,7 @@ impl Fence {
         self.change.notify_waiters();
     }
 
-    fn is_shut(&self) -> bool {
+    pub(crate) fn is_shut(&self) -> bool {
         self.shut.load(Ordering::SeqCst)
     }
 
@@ -391,7 +488,7 @@ impl Fence {
     }
 
     /// Returns the result of `work`, or `Fenced` if the session ends first.
-    async fn or_fenced<T>(&self, work: impl Future<Output = T>) -> Result<T, Fault> {
+    pub(crate) async fn or_fenced<T>(&self, work: impl Future<Output = T>) -> Result<T, Fault> {
         tokio::select! {
             biased;
             () = self.shut_down() => Err(Fault::Fenced),

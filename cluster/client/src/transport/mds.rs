@@ -2,11 +2,13 @@
 //!
 //! Answers of another cluster than that of this client's sessions are ignored ([`home`]).
 
+pub(super) mod eras;
 mod home;
 mod place;
 mod seen;
 
 use crate::client::ClientConfig;
+use crate::layers::Layer;
 use crate::meta::{
     MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionState,
 };
@@ -22,7 +24,7 @@ use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Fault, Geometry, Level, OnUnavailable, SegmentIndex,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, OnUnavailable, SegmentIndex,
     Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
@@ -153,9 +155,15 @@ impl Mds {
     }
 
     pub(crate) async fn testify(&self, gateway: &str, session: OpenedSession) -> Result<(), MetaError> {
-        let segment = |(index, copysets): (SegmentIndex, Arc<[CopysetId]>)| pb::Segment {
+        let segment = |(index, copysets): (&SegmentIndex, &Arc<[CopysetId]>)| pb::Segment {
             index: index.get(),
             copysets: copysets.iter().map(|id| id.get()).collect(),
+        };
+        let layer = |layer: &Layer| pb::Layer {
+            volume_id: layer.volume.get(),
+            era: layer.era.get(),
+            size_bytes: layer.size,
+            segments: layer.segments.0.iter().map(segment).collect(),
         };
         let request = pb::TestifyRequest {
             volume: Some(pb::Volume {
@@ -169,9 +177,9 @@ impl Mds {
             }),
             epoch: session.epoch.get(),
             run_since: session.run_since.get(),
-            segments: session.segments.into_iter().map(segment).collect(),
-            era: 0,
-            layers: Vec::new(),
+            segments: session.segments.iter().map(segment).collect(),
+            era: session.era.get(),
+            layers: session.layers.iter().map(layer).collect(),
             gateway: gateway.into(),
             place: self.place.text(),
             newest_level: Level::newest().get(),
@@ -321,12 +329,7 @@ async fn resolve(address: &str) -> Option<SocketAddr> {
 
 fn opened(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
     let volume = reply.volume.ok_or("no volume in the answer")?;
-    let block_size = BlockSize::from_bytes(volume.block_size)
-        .ok_or_else(|| format!("unknown block size: block_size={}", volume.block_size))?;
-    let on_unavailable = match volume.on_unavailable.as_str() {
-        "" => OnUnavailable::default(),
-        text => text.parse()?,
-    };
+    let (block_size, on_unavailable) = (block_size(volume.block_size)?, policy(&volume.on_unavailable)?);
     // A server that does not support runs could not have checked a resume either.
     if reply.run_since == 0 || reply.run_since > reply.epoch {
         return Err(format!(
@@ -347,7 +350,17 @@ fn opened(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         limits: limits(&volume.limits),
         lease: Duration::from_millis(reply.lease_ms),
         segments: segments?,
+        era: Era::new(reply.era).max(Era::FIRST),
+        layers: eras::layers_of(reply.layers)?,
     })
+}
+
+fn block_size(bytes: u32) -> Result<BlockSize, String> {
+    BlockSize::from_bytes(bytes).ok_or_else(|| format!("unknown block size: block_size={bytes}"))
+}
+
+fn policy(text: &str) -> Result<OnUnavailable, String> {
+    if text.is_empty() { Ok(OnUnavailable::default()) } else { text.parse() }
 }
 
 /// A volume's limits. The volume is served without limits that this build can not read, because its guests must not wait for an upgrade.

@@ -1,9 +1,9 @@
 //! Tests of the drive loop over a scripted network and paused time.
 
 use super::*;
+use crate::eras::SessionEra;
 use crate::meta::{MetaError, RouteUpdate};
 use crate::retry::Outcome;
-use spline_types::FenceTag;
 use spline_wire::CallError;
 use spline_wire::chunk::encode_extents;
 use std::collections::{HashMap, HashSet};
@@ -75,6 +75,10 @@ impl Network for Scripted {
         }
     }
 
+    async fn follow(&self, _: &[SessionEra]) -> Result<Vec<SessionEra>, MetaError> {
+        Ok(Vec::new())
+    }
+
     async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {
         if self.mds_is_down.load(Ordering::SeqCst) {
             return Err(MetaError::Unreachable { tried: "scripted".into() });
@@ -94,15 +98,10 @@ const NOT_LEADER: Fault = Fault::Unavailable(Unavailable::NotLeader);
 
 pub(crate) fn session(policy: OnUnavailable, does: [Does; 3]) -> Arc<Session<Scripted>> {
     let network = Scripted { does: Mutex::new((1..).zip(does).collect()), ..Scripted::default() };
-    Arc::new(Session {
-        config: Arc::default(),
-        network: Arc::new(network),
-        routes: Arc::default(),
-        metrics: Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())),
-        attempts: Attempts::new(Epoch::new(4)),
-        policy,
-        fence: Fence::default(),
-    })
+    let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
+    let path =
+        Session::new(Arc::default(), Arc::new(network), Arc::default(), metrics, policy, Arc::default());
+    Arc::new(path.of(VolumeId::new(1), Epoch::new(4), Era::FIRST))
 }
 
 fn span(op: ChunkOp) -> Span {
@@ -332,6 +331,8 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         limits: spline_types::VolumeLimits::NONE,
         lease: Duration::from_secs(10),
         segments: HashMap::new(),
+        era: Era::FIRST,
+        layers: Arc::default(),
     });
     let failed = volume.allocate_segment(SegmentIndex::new(3)).await;
     assert_eq!(failed, Err(Fault::Unavailable(Unavailable::Unreachable)));

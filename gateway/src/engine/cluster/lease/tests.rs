@@ -21,6 +21,8 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         lease: Duration::from_secs(10),
+        era: spline_types::Era::FIRST,
+        layers: Arc::default(),
         segments: Default::default(),
     };
     let name: VolumeName = name.parse().expect("a name");

@@ -1,0 +1,107 @@
+//! Waits at the metadata server for cuts. One call names all sessions; it is answered when there is an order, or after a second. The next
+//! call tells that the order was carried out. A new session has calls of its own until that call names it, so no cut waits for a second.
+//!
+//! Called by `volume`. Must never know: leases. A session that is lost learns so from its renewal.
+
+use super::SessionEra;
+use crate::meta::MetaError;
+use crate::transport::Network;
+use crate::volume::Session;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// Most calls of new sessions at a time. A connection carries 200 calls, and renewals need it too.
+const NEWCOMERS_MAX: usize = 32;
+/// Shortest time between two calls that say the same.
+const REPEAT_PAUSE: Duration = Duration::from_millis(10);
+/// The same while no metadata server answers: less than an election takes.
+const AWAY_PAUSE: Duration = Duration::from_millis(200);
+/// The same after a refusal. An older build knows no eras, but may be upgraded at any time, and a cut waits for five seconds.
+const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+
+/// The sessions of one client that follow eras.
+pub(crate) struct Followers<N> {
+    network: Arc<N>,
+    table: Mutex<Table<N>>,
+    newcomers: Semaphore,
+}
+
+struct Table<N> {
+    /// The common call is made for as long as this is not empty.
+    sessions: Vec<Weak<Session<N>>>,
+    /// Number of common calls so far.
+    round: u64,
+}
+
+impl<N: Network> Followers<N> {
+    pub(crate) fn new(network: Arc<N>) -> Arc<Self> {
+        let table = Mutex::new(Table { sessions: Vec::new(), round: 0 });
+        Arc::new(Self { network, table, newcomers: Semaphore::new(NEWCOMERS_MAX) })
+    }
+
+    // Each change leaves the table whole, so a poisoned lock is usable.
+    fn table(&self) -> MutexGuard<'_, Table<N>> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets a session follow until it is fenced or dropped.
+    pub(crate) fn add(self: &Arc<Self>, session: &Arc<Session<N>>) {
+        let mut table = self.table();
+        match table.sessions.is_empty() {
+            true => tokio::spawn(self.clone().follow_all()),
+            false => tokio::spawn(self.clone().follow_new(session.clone(), table.round)),
+        };
+        table.sessions.push(Arc::downgrade(session));
+    }
+
+    async fn follow_all(self: Arc<Self>) {
+        while let Some(sessions) = self.next_round() {
+            self.call(&sessions).await;
+        }
+    }
+
+    fn next_round(&self) -> Option<Vec<Arc<Session<N>>>> {
+        let mut table = self.table();
+        let alive = table.sessions.iter().filter_map(Weak::upgrade);
+        let alive: Vec<_> = alive.filter(|session| !session.fence.is_shut()).collect();
+        *table = Table { sessions: alive.iter().map(Arc::downgrade).collect(), round: table.round + 1 };
+        (!alive.is_empty()).then_some(alive)
+    }
+
+    async fn follow_new(self: Arc<Self>, session: Arc<Session<N>>, round: u64) {
+        let _turn = self.newcomers.acquire().await;
+        while self.table().round == round && !session.fence.is_shut() {
+            self.call(std::slice::from_ref(&session)).await;
+        }
+    }
+
+    /// Makes one call and carries out its orders. Returns when the next one is due.
+    async fn call(&self, sessions: &[Arc<Session<N>>]) {
+        let reports = || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();
+        let (begun, told) = (Instant::now(), reports());
+        let pause = match self.network.follow(&told).await {
+            Ok(orders) => {
+                let orders: HashMap<_, _> = orders.into_iter().map(|order| (order.session, order)).collect();
+                for session in sessions {
+                    if orders.get(&session.eras.session).is_some_and(|order| session.eras.obey(*order)) {
+                        session.metrics.cuts.inc();
+                    }
+                }
+                if reports() != told {
+                    return;
+                }
+                REPEAT_PAUSE
+            }
+            // Renewals warn of that.
+            Err(MetaError::Unreachable { .. }) => AWAY_PAUSE,
+            Err(error) => {
+                tracing::debug!(%error, "can not wait for cuts");
+                REFUSED_PAUSE
+            }
+        };
+        tokio::time::sleep_until(begun + pause).await;
+    }
+}
