@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// Spans of one request that run at the same time (`bounded`). A 32 MiB write has three; a large discard has more, which wait.
 const SPANS_MAX: usize = 16;
 /// Most bytes that one status request covers. The client asks again for the rest.
-const STATUS_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
+pub(crate) const STATUS_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// The data of unallocated segments, copied from here piece by piece.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
@@ -92,7 +92,7 @@ pub(crate) async fn execute<C: Chunks>(
     joined.finish()
 }
 
-fn shortened(range: ByteRange, limit: u64) -> ByteRange {
+pub(crate) fn shortened(range: ByteRange, limit: u64) -> ByteRange {
     ByteRange::new(range.offset(), range.length().min(limit)).unwrap_or(range)
 }
 

@@ -186,12 +186,16 @@ impl Registry {
     pub(crate) async fn join(
         &self,
         name: &VolumeName,
-        wanted: Wanted,
-        caller: Caller<'_>,
+        mut wanted: Wanted,
+        mut caller: Caller<'_>,
     ) -> Result<Membership, OpenError> {
+        // Whoever asks for a snapshot only wants to read.
+        let is_snapshot = name.snapshot().is_some() && self.engines.is_of_cluster(name);
+        wanted.read_only |= is_snapshot;
+        caller.access.writes &= !is_snapshot;
         let begins = begins_to_write(&wanted, caller.access);
-        // A borrowed file stays locked until its borrower has reconnected.
-        if begins || (wanted.resumes.is_none() && path_of(name).is_some()) {
+        // A borrowed file stays locked until its borrower has reconnected. A returning nebd may know another snapshot by this name.
+        if begins || (wanted.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
             self.let_others_return().await;
         }
         let slot = self.slot(name).await?;

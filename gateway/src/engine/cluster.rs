@@ -6,6 +6,7 @@
 
 mod fencing;
 mod lease;
+mod snapshot;
 mod succession;
 
 use super::{Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Wanted};
@@ -65,6 +66,9 @@ impl Cluster {
     }
 
     pub(crate) async fn open(&self, name: &VolumeName, wanted: Wanted) -> Result<Arc<dyn Engine>, OpenError> {
+        if name.snapshot().is_some() {
+            return snapshot::open(&self.client, name, wanted.known).await;
+        }
         let known = wanted.known.map(volume_of).transpose()?;
         let Wanted { force, resumes, .. } = wanted;
         let options = OpenOptions { force, resumes, known, newest: None };
@@ -82,6 +86,9 @@ impl Cluster {
         name: &VolumeName,
         legacy: &Legacy,
     ) -> Result<Arc<dyn Engine>, OpenError> {
+        if name.snapshot().is_some() {
+            return snapshot::adopt(&self.client, name, legacy.identity).await;
+        }
         let options = OpenOptions {
             force: false,
             resumes: Some(legacy.epoch),
@@ -378,6 +385,7 @@ impl Engine for ClusterEngine {
     }
 
     fn serve(&self) {
+        self.session.client.follow_eras();
         if !self.is_alone {
             fencing::fence_off_older_meanwhile(&self.session);
         }
@@ -420,6 +428,7 @@ impl Engine for ClusterEngine {
             if answer == Err(Fault::Fenced) && !session.succession.is_left() {
                 session.lose();
             }
+            session.client.released().await;
             answer
         })
     }
