@@ -10,7 +10,7 @@
 //! From 849f11a on, volumes have large writes, small writes into them, and discards. In the killed directories, the last of these to the
 //! volume `large` are in no checkpoint: only the logs name their slots.
 //!
-//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0.
+//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0. 3d88c48 has level 2.
 //!
 //! The chunkservers of an archive used loopback addresses that nothing else uses, because later builds connect to them at first.
 
@@ -26,7 +26,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// A release with each set of formats, oldest first.
-const RELEASES: [&str; 3] = ["8c08398", "849f11a", "688561f"];
+const RELEASES: [&str; 4] = ["8c08398", "849f11a", "688561f", "3d88c48"];
 
 /// Before the interrupted writes, every third of this many blocks was written once with other content.
 const WRITTEN_BEFORE: u64 = 1500;
@@ -130,6 +130,25 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
         let read = client.succeed(Kind::Read, OFFSET, written.len() as u32, &[])?;
         ensure!(read == written, "volume={name} reads something else than what was written");
     }
+    can_be_cut(&cluster.upgraded()?, expected.split(' ').next().context("a volume")?)
+}
+
+/// A snapshot keeps what the released build has written.
+fn can_be_cut(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    const BYTES: u32 = 1 << 20;
+    let (export, snapshot) = (cluster.export(name, false)?, format!("{name}@old"));
+    let mut client = Connection::open(&export.socket, name, cluster::START_LIMIT)?;
+    let before = client.succeed(Kind::Read, 0, BYTES, &[])?;
+    cluster.spline(&["snapshot", "create", &snapshot])?;
+    client.succeed(Kind::Write, 0, block::BYTES as u32, &block::fill(0, 9))?;
+    let shown = cluster.export(&snapshot, true)?;
+    let kept = Connection::open(&shown.socket, &snapshot, cluster::START_LIMIT)?.succeed(
+        Kind::Read,
+        0,
+        BYTES,
+        &[],
+    )?;
+    ensure!(kept == before, "the snapshot differs: name={snapshot}");
     Ok(())
 }
 

@@ -10,11 +10,11 @@ use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::operator::{insist, is_refused, maintain, pull_disk, retire, stop, wait_until_healthy};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Cluster, Process, Shape, Tool, binaries, wait_until};
+use spline_harness::{Cluster, Process, Shape, Tool, binaries};
 use std::path::{Path, PathBuf};
 
 /// The newest level that the released build knows.
-const RELEASED_LEVEL: u64 = 1;
+const RELEASED_LEVEL: u64 = 2;
 /// So little log that new replicas need a snapshot.
 const CONFIG: &str = "checkpoint_log = \"256K\"\n";
 /// After so many answers, the logs have lost their beginnings.
@@ -36,7 +36,7 @@ fn main() -> anyhow::Result<()> {
     let (old, new) = (old.canonicalize()?, binaries::find("spline")?.canonicalize()?);
     Process::adopt_orphans()?;
     // The usual level first: most faults show there too.
-    for level in (0..=RELEASED_LEVEL).rev() {
+    for level in [RELEASED_LEVEL, 0] {
         println!("a cluster of the released build at level {level}");
         let shape = Shape {
             build: Some(old.clone()),
@@ -78,13 +78,8 @@ impl Rehearsal<'_> {
         self.reload_gateway(self.new)?;
         self.shake("all new", 0)?;
         check_all_sound(&mut self.cluster)?;
-        // These would close the way back.
-        is_refused(&self.cluster, &["cluster", "set", "rebuild_after=20m"], "spline cluster upgrade")?;
-        let early = self.cluster.add_metadata_server()?;
-        wait_until("a second metadata server to be refused", RECOVERY_LIMIT, || {
-            Ok(self.cluster.metadata_server(early).log()?.contains("spline cluster upgrade").then_some(()))
-        })?;
-        self.cluster.retire_metadata_server(early)?;
+        // This would close the way back.
+        is_refused(&self.cluster, &["snapshot", "create", &self.snapshot()], "spline cluster upgrade")?;
 
         // Not in the reverse order, which would repeat the states. After a kill, the old build must also read the new one's log.
         self.cluster.mds.install(self.old);
@@ -122,6 +117,8 @@ impl Rehearsal<'_> {
         let binary = self.old.join("spline-gateway");
         is_refused(&self.cluster, &["gateway", "upgrade", "--binary", &binary.to_string_lossy()], "too old")?;
 
+        println!("  a volume of the old build is cut while an old nebd serves it");
+        insist(&self.cluster, &["snapshot", "create", &self.snapshot()])?;
         self.cluster.grow_metadata(3)?;
         self.shake("three metadata servers", 2)?;
         println!("  the first metadata server and a disk leave");
@@ -133,6 +130,10 @@ impl Rehearsal<'_> {
         let id = self.cluster.chunkserver_id(0)?;
         retire(&mut self.cluster, 0, id)?;
         self.settle()
+    }
+
+    fn snapshot(&self) -> String {
+        format!("{}@upgraded", self.clients.volumes()[0])
     }
 
     fn settle(&self) -> anyhow::Result<()> {
@@ -149,9 +150,7 @@ impl Rehearsal<'_> {
 
     fn install_chunkserver(&mut self, at: usize, build: &Path) -> anyhow::Result<()> {
         self.cluster.chunkservers[at].install(build);
-        // Without `spline cluster maintain`, which needs a level that the released build does not know.
-        stop(&mut self.cluster.chunkservers[at])?;
-        self.cluster.chunkservers[at].start()?;
+        maintain(&mut self.cluster, &format!("zone=z{}", at + 1), &[at], |_| Ok(()))?;
         self.settle()
     }
 
