@@ -7,6 +7,7 @@
 //! answer), [`room`] (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica serve all reads),
 //! [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks), [`bays`] (swaps, replaces and fills disks).
 //! [`spread`] (writes that need new segments) → [`clients`] (of a cluster whose servers change), [`operator`] (drains and maintains).
+//! [`timeline`] (when a volume had which content) → [`stamps`] (clients of volumes with snapshots).
 
 pub mod bays;
 pub mod block;
@@ -21,5 +22,7 @@ pub mod operator;
 pub mod room;
 pub mod schedule;
 pub mod spread;
+pub mod stamps;
 pub mod tenure;
+pub mod timeline;
 pub mod workload;

@@ -1,0 +1,263 @@
+//! Cuts amid upgrades, takeovers, kills, rebuilds, rollbacks, clones, backups and deletions in random order, while clients write stamps.
+//!
+//! Checks `cut_is_a_point`, `snapshot_never_changes`, `clone_is_its_model`, `backup_restores` and `space_comes_back`. `SPLINE_SEED` sets the
+//! order of the steps, and `SPLINE_SOAK_SECONDS` the duration.
+
+mod late;
+mod steps;
+
+use anyhow::{Context, anyhow, ensure};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use spline_fault::disk::check_all_sound;
+use spline_fault::operator::{insist, list};
+use spline_fault::stamps::{self, CELLS, StampLoad, VOLUME_BYTES};
+use spline_fault::timeline::{Timeline, Window};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::{Cluster, Export, Process, Shape, seed, soak_time, wait_calmly};
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use steps::Step;
+
+/// Duration in `make test`.
+const USUAL_TIME: Duration = Duration::from_secs(10);
+/// Fewest steps, even on a slow machine.
+const STEPS_MIN: usize = 4;
+/// Cuts that run beside a step.
+const CUTS: usize = 3;
+/// Beyond so many snapshots, random ones are deleted.
+const SNAPSHOTS_MAX: usize = 12;
+const STORE: &str = "store";
+const USED: &str = "spline_chunkserver_used_bytes";
+
+/// A volume and its clients.
+struct Disk {
+    load: StampLoad,
+    export: Export,
+    /// Which of the two gateways serves it.
+    side: usize,
+}
+
+/// A snapshot or a backup, and what it held when it was first read.
+#[derive(Clone)]
+struct Kept {
+    name: String,
+    stamps: Vec<u64>,
+}
+
+/// The names of the snapshots of one cut, each with the index of its disk.
+type Cut = Vec<(usize, String)>;
+
+struct Stage {
+    disks: Vec<Disk>,
+    snapshots: Vec<Kept>,
+    backups: Vec<Kept>,
+    workers: [Process; 2],
+    _other_gateway: Process,
+    gateways: [PathBuf; 2],
+    // After the other processes, because they print logs from its directory when they are dropped.
+    cluster: Cluster,
+    random: StdRng,
+    names: u64,
+    cuts: usize,
+    refused: usize,
+    most_used: f64,
+}
+
+impl Stage {
+    fn new(seed: u64) -> anyhow::Result<Self> {
+        Process::adopt_orphans()?;
+        // So little log that replicas which were away often need a copy.
+        let shape = Shape {
+            lease: "3s",
+            proxied: true,
+            checkpoint_log: "1M",
+            metadata_servers: Some(3),
+            ..Shape::default()
+        };
+        let cluster = Cluster::start_as(&shape)?.upgraded()?;
+        let (_other_gateway, other) = cluster.second_gateway()?;
+        let (workers, gateways) =
+            ([cluster.start_worker("")?, cluster.start_worker("")?], [cluster.gateway_socket(), other]);
+        cluster.add_store(STORE)?;
+        let (disks, snapshots, backups, names, cuts, refused, most_used) = Default::default();
+        let random = StdRng::seed_from_u64(seed);
+        let mut stage = Self {
+            disks,
+            snapshots,
+            backups,
+            workers,
+            _other_gateway,
+            gateways,
+            cluster,
+            random,
+            names,
+            cuts,
+            refused,
+            most_used,
+        };
+        for side in 0..2 {
+            let name = stage.name("volume");
+            stage.cluster.create_volume(&name, &VOLUME_BYTES.to_string())?;
+            let disk = stage.serve(&name, side, &[0; CELLS])?;
+            stage.disks.push(disk);
+        }
+        Ok(stage)
+    }
+
+    fn name(&mut self, kind: &str) -> String {
+        self.names += 1;
+        format!("{kind}{}", self.names)
+    }
+
+    fn spline(&self, arguments: &[&str]) -> anyhow::Result<serde_json::Value> {
+        insist(&self.cluster, arguments)
+    }
+
+    /// Starts clients on a volume, which must have these stamps.
+    fn serve(&mut self, name: &str, side: usize, stamps: &[u64]) -> anyhow::Result<Disk> {
+        let export = Export::start(self.cluster.dir(), &self.gateways[side], name, false)?;
+        let load = StampLoad::start(&export, Timeline::new(stamps, Instant::now()), self.random.random())?;
+        Ok(Disk { load, export, side })
+    }
+
+    fn read(&mut self, name: &str) -> anyhow::Result<Vec<u64>> {
+        let export =
+            Export::start(self.cluster.dir(), &self.gateways[self.random.random_range(0..2)], name, true)?;
+        let stamps = stamps::read_all(&export).with_context(|| format!("name={name}"))?;
+        crate::stage::close(&self.cluster, export).map(|()| stamps)
+    }
+
+    fn check_unchanged(&mut self, kept: &Kept) -> anyhow::Result<()> {
+        let found = self.read(&kept.name)?;
+        ensure!(
+            found == kept.stamps,
+            "content has changed: name={}\nbefore={:?}\nnow={found:?}",
+            kept.name,
+            kept.stamps
+        );
+        Ok(())
+    }
+
+    /// Plans a cut of one disk or of both.
+    fn plan(&mut self) -> anyhow::Result<(Cut, Command)> {
+        let (name, disks) =
+            (self.name("s"), [0..1, 1..2, 0..2, 0..2][self.random.random_range(0..4)].clone());
+        let cut: Cut =
+            disks.map(|disk| (disk, format!("{}@{name}", self.disks[disk].export.volume))).collect();
+        let mut command = self.cluster.command(&["snapshot", "create"])?;
+        command.args(cut.iter().map(|(_, name)| name));
+        Ok((cut, command))
+    }
+
+    fn check_point(&mut self, cut: Cut, mut window: Window) -> anyhow::Result<()> {
+        for (disk, name) in cut {
+            let stamps = self.read(&name)?;
+            window = self.disks[disk]
+                .load
+                .timeline()
+                .point(&stamps, window)
+                .map_err(|why| anyhow!("{why} snapshot={name}"))?;
+            self.snapshots.push(Kept { name, stamps });
+        }
+        self.cuts += 1;
+        Ok(())
+    }
+
+    /// Cuts while `work` is done, and checks the snapshots.
+    fn cut_beside(&mut self, work: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let planned = (0..CUTS).map(|_| self.plan()).collect::<anyhow::Result<Vec<_>>>()?;
+        let cutter = std::thread::spawn(move || {
+            let run =
+                |(cut, mut command): (Cut, Command)| (cut, Instant::now(), command.output(), Instant::now());
+            planned.into_iter().map(run).collect::<Vec<_>>()
+        });
+        // Not a wait: the work is to fall anywhere among the cuts.
+        std::thread::sleep(Duration::from_millis(self.random.random_range(0..80)));
+        work(self)?;
+        for (cut, called, output, mut answered) in cutter.join().map_err(|_| anyhow!("the cuts panicked"))? {
+            if !output?.status.success() {
+                // The first call may have cut all the same, and then this one finds that.
+                self.spline(
+                    &["snapshot", "create"]
+                        .into_iter()
+                        .chain(cut.iter().map(|(_, name)| &**name))
+                        .collect::<Vec<_>>(),
+                )?;
+                answered = Instant::now();
+                self.refused += 1;
+            }
+            self.check_point(cut, called..=answered)?;
+        }
+        Ok(())
+    }
+
+    fn follow(&mut self, step: Step) -> anyhow::Result<()> {
+        for disk in &mut self.disks {
+            disk.load
+                .wait_for_progress(self.random.random_range(1..20))
+                .with_context(|| format!("volume={}", disk.export.volume))?;
+        }
+        self.happen(step)?;
+        self.most_used = self.most_used.max(self.cluster.metric_of_all(USED));
+        while self.snapshots.len() > SNAPSHOTS_MAX {
+            let kept = self.snapshots.swap_remove(self.random.random_range(0..self.snapshots.len()));
+            self.check_unchanged(&kept)?;
+            self.spline(&["snapshot", "rm", &kept.name, "--yes"])?;
+        }
+        Ok(())
+    }
+
+    /// Everything is still there after a cold start, and the same on all replicas. Returns the bytes in use once all of it is deleted.
+    fn finish(&mut self) -> anyhow::Result<f64> {
+        self.cluster.restart_all()?;
+        for mut disk in std::mem::take(&mut self.disks) {
+            StampLoad::start(&disk.export, disk.load.finish()?, 0)?.finish()?;
+            crate::stage::close(&self.cluster, disk.export)?;
+        }
+        self.snapshots.clone().iter().try_for_each(|kept| self.check_unchanged(kept))?;
+        while let Some(backup) = self.backups.pop() {
+            self.retire(backup)?;
+        }
+        check_all_sound(&mut self.cluster)?;
+        for volume in list(&self.spline(&["volume", "ls"])?) {
+            self.remove(volume["name"].as_str().context("a name")?)?;
+        }
+        wait_calmly("the space to come back", RECOVERY_LIMIT, || {
+            let used = (0..self.cluster.chunkservers.len())
+                .map(|at| self.cluster.metric(at, USED))
+                .sum::<anyhow::Result<f64>>()?;
+            ensure!(used < self.most_used / 100.0, "used={used} most={}", self.most_used);
+            Ok(Some(used))
+        })
+    }
+}
+
+#[test]
+fn random_steps_keep_the_invariants() {
+    let (seed, time) = (seed().expect("a seed"), soak_time(USUAL_TIME).expect("a time"));
+    let mut random = StdRng::seed_from_u64(seed);
+    // Each round has every step once.
+    let rounds = std::iter::repeat(Step::ALL).flat_map(move |mut round| {
+        round.shuffle(&mut random);
+        round
+    });
+    let (mut stage, mut done) = (Stage::new(seed).expect("clients at work"), Vec::new());
+    let end = Instant::now() + time;
+    let steps = rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
+    let followed =
+        steps.map(|(_, step)| step).inspect(|step| done.push(*step)).try_for_each(|step| stage.follow(step));
+    let left = followed
+        .and_then(|()| stage.finish().context("in the end"))
+        .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
+    let Stage { cuts, refused, most_used, .. } = stage;
+    // Not with a macro, because the test harness would hide the output of a successful test.
+    let _ = writeln!(
+        std::io::stderr(),
+        "\nhistory: seed={seed} steps={} cuts={cuts} repeated={refused} most_bytes={most_used} left_bytes={left} violations=0",
+        done.len()
+    );
+}
