@@ -33,6 +33,32 @@ impl Qmp {
         Ok(qmp)
     }
 
+    /// Gives the guest one more disk: the vhost-user-blk device at `socket`. One at a time.
+    ///
+    /// # Errors
+    /// If QEMU refuses.
+    pub fn plug_disk(&mut self, socket: &Path) -> anyhow::Result<()> {
+        let address = json!({ "type": "unix", "data": { "path": socket } });
+        let backend =
+            json!({ "type": "socket", "data": { "addr": address, "server": false, "reconnect": 1 } });
+        self.execute("chardev-add", json!({ "id": "second", "backend": backend }))?;
+        let device =
+            json!({ "driver": "vhost-user-blk-pci", "id": "plugged", "chardev": "second", "num-queues": 2 });
+        self.execute("device_add", device)?;
+        Ok(())
+    }
+
+    /// Undoes [`Qmp::plug_disk`].
+    ///
+    /// # Errors
+    /// If QEMU refuses.
+    pub fn unplug_disk(&mut self) -> anyhow::Result<()> {
+        self.execute("device_del", json!({ "id": "plugged" }))?;
+        self.wait_for_event("DEVICE_DELETED", "plugged")?;
+        self.execute("chardev-remove", json!({ "id": "second" }))?;
+        Ok(())
+    }
+
     /// Runs a command and returns its result.
     ///
     /// # Errors

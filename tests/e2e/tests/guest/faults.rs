@@ -70,21 +70,12 @@ fn resize(stage: &mut Stage) -> anyhow::Result<()> {
 }
 
 fn plug_and_unplug(stage: &mut Stage) -> anyhow::Result<()> {
-    let socket = stage.second.socket.to_string_lossy().into_owned();
     let mut qmp = stage.guest.qmp()?;
     for (order, answer) in [("fill", "filled"), ("compare", "same")] {
-        let address = json!({ "type": "unix", "data": { "path": socket } });
-        let backend =
-            json!({ "type": "socket", "data": { "addr": address, "server": false, "reconnect": 1 } });
-        qmp.execute("chardev-add", json!({ "id": "second", "backend": backend }))?;
-        let device =
-            json!({ "driver": "vhost-user-blk-pci", "id": "plugged", "chardev": "second", "num-queues": 2 });
-        qmp.execute("device_add", device)?;
+        qmp.plug_disk(&stage.second.socket)?;
         stage.guest.tell(&format!("{order} {PLUGGED}"))?;
         stage.guest.wait_for(answer)?;
-        qmp.execute("device_del", json!({ "id": "plugged" }))?;
-        qmp.wait_for_event("DEVICE_DELETED", "plugged")?;
-        qmp.execute("chardev-remove", json!({ "id": "second" }))?;
+        qmp.unplug_disk()?;
         stage.guest.tell(&format!("gone {PLUGGED}"))?;
         stage.guest.wait_for(&format!("gone {PLUGGED}"))?;
     }

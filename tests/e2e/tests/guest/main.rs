@@ -12,3 +12,4 @@ mod nbd_device;
 mod partitioned;
 mod rbd;
 mod scripts;
+mod snapshots;
