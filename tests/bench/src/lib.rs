@@ -9,7 +9,7 @@
 //! measures how long guests wait when the gateway is replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
 //! cluster with it; [`written`] counts what reaches the disk. [`exports`] starts many exports, [`peers`] the other
 //! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
-//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk.
+//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups.
 
 pub mod asking;
 pub mod ceph;
@@ -30,5 +30,6 @@ pub mod peers;
 pub mod replicated;
 pub mod report;
 pub mod rest;
+pub mod snapshots;
 pub mod upgrade;
 pub mod written;

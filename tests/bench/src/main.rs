@@ -8,7 +8,7 @@ use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
 use spline_bench::{
     ceph, cpu, drain, failover, floor, guest, idle, large_cluster, large_disk, load, metadata, replicated,
-    upgrade,
+    snapshots, upgrade,
 };
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
@@ -33,13 +33,14 @@ struct Args {
     /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph (images of Ceph RBD), replicated (our
     /// cluster beside Ceph), failover (pauses when a leader is killed),
     /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
-    /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes) or drain
+    /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers (writes after a snapshot and reads of a
+    /// clone, beside Ceph) or backups
     #[arg(long)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
     #[arg(long, default_value = "")]
     workload: String,
-    /// Number of upgrades, of crashes, and of killed leaders
+    /// Number of upgrades, of crashes, of cuts, and of killed leaders
     #[arg(long, default_value_t = 30)]
     upgrades: u32,
     /// Number of volumes in the measurement of upgrades
@@ -177,6 +178,16 @@ fn main() -> anyhow::Result<()> {
     }
     if wanted("drain") {
         text += &drain::table(&args.workload, args.span, args.rounds, watched)?;
+    }
+    if wanted("cuts") {
+        text += &snapshots::cuts(args.upgrades)?;
+    }
+    if wanted("layers") {
+        let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        text += &replicated::layers::section(&run)?;
+    }
+    if wanted("backups") {
+        text += &snapshots::backups()?;
     }
     print!("{text}");
     std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))

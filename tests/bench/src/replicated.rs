@@ -2,6 +2,8 @@
 //!
 //! Called by `main`. CPU time is that of all server processes: with us also gateway and nebd, while librbd runs in fio.
 
+pub mod layers;
+
 use crate::fio::{self, Figures, Workload};
 use crate::report::{self, Series};
 use crate::{cpu, written};
@@ -81,30 +83,32 @@ impl Side {
     }
 }
 
+/// Starts Ceph, if it can be installed, and our cluster. Each has a filled volume named `bench`.
+fn start(run: &Run) -> anyhow::Result<Vec<Side>> {
+    let mut sides = Vec::new();
+    if let Some(ceph) = Ceph::start(REPLICAS)? {
+        let size = format!("{}B", run.span);
+        ceph.rbd(&["create", "--image-feature", "layering,exclusive-lock", "--size", &size, "rbd/bench"])
+            .run()?;
+        sides.push(Side::Ceph { config: ceph.config().display().to_string(), cluster: ceph });
+    }
+    let cluster = Cluster::start()?.upgraded()?;
+    cluster.create_volume("bench", &run.span.to_string())?;
+    sides.push(Side::Ours { export: cluster.export("bench", false)?, cluster: Box::new(cluster) });
+    sides.iter().try_for_each(|side| side.fill(run.span))?;
+    Ok(sides)
+}
+
 /// Measures the workloads whose name contains `wanted`. Returns a section of the report, or why there is none.
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
 pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     let head = "\n## Our cluster beside Ceph\n\n";
-    let Some(ceph) = Ceph::start(REPLICAS)? else {
+    let sides = start(run)?;
+    if sides.len() < 2 {
         return Ok(format!("{head}Not measured: Ceph's packages can not be installed here.\n"));
-    };
-    ceph.rbd(&[
-        "create",
-        "--image-feature",
-        "exclusive-lock",
-        "--size",
-        &format!("{}B", run.span),
-        "rbd/bench",
-    ])
-    .run()?;
-    let cluster = Cluster::start()?;
-    cluster.create_volume("bench", &run.span.to_string())?;
-    let export = cluster.export("bench", false)?;
-    let config = ceph.config().display().to_string();
-    let sides = [Side::Ceph { cluster: ceph, config }, Side::Ours { cluster: Box::new(cluster), export }];
-    sides.iter().try_for_each(|side| side.fill(run.span))?;
+    }
     let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
     let mut amplified =
         "\n| workload | server | bytes written to the disk for each of the client's, per replica |\n|---|---|---:|\n".to_owned();
