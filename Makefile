@@ -14,7 +14,7 @@ ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
 CUTS ?= 10000
 # For make upgrade: the last released commit, and the directory of its binaries.
-RELEASED ?= 688561f
+RELEASED ?= 3d88c48
 RELEASED_DIR ?= $${CARGO_TARGET_DIR:-target}/released/$(RELEASED)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
@@ -26,6 +26,10 @@ TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-u
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common \
 	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container \
 	prometheus:prometheus promtool:prometheus tmux:tmux
+# The S3 server of the tests has no Debian package. It is built once; later versions need a newer Rust.
+S3S_FS = s3s-fs --version 0.14.1 --features binary
+TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
+export PATH := $(PATH):$(TOOLS_DIR)/bin
 
 DESTDIR ?=
 PREFIX ?= /usr
@@ -159,6 +163,7 @@ cargo:
 # Installs the missing programs that tests use; without root it prints the command. It may need two rounds, because apt removes
 # packages from other sources that conflict with the new ones.
 tools:
+	@command -v s3s-fs >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 $(CARGO) install --locked --debug --root "$(TOOLS_DIR)" $(S3S_FS)
 	@PATH=$$PATH:/usr/sbin:/sbin; for round in 1 2 3; do \
 		hash -r; missing=""; \
 		for tool in $(TOOLS); do command -v $${tool%%:*} >/dev/null || missing="$$missing $${tool##*:}"; done; \
