@@ -123,3 +123,6 @@ impl Eras {
         Some(since.elapsed())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -261,3 +261,6 @@ pub(crate) fn is_zero(data: &[u8]) -> bool {
     static ZEROS: [u8; CHUNK_BLOCK_BYTES as usize] = [0; _];
     data.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
 }
+
+#[cfg(test)]
+mod tests;

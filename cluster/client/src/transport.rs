@@ -2,6 +2,8 @@
 
 mod chunk;
 mod mds;
+#[cfg(test)]
+pub(crate) mod simulated;
 
 pub(crate) use mds::eras::{layers_of, segments_of};
 
