@@ -95,7 +95,7 @@ impl Engine for SnapshotEngine {
             named.close().await;
             match identity_of(&named) == Some(self.identity) {
                 true => Ok(()),
-                false => Err(OpenError::Unavailable(format!(
+                false => Err(OpenError::Held(format!(
                     "this host still exports an earlier snapshot of this name; end that export, or rename the snapshot: volume={}",
                     self.name
                 ))),
