@@ -60,6 +60,12 @@ pub enum Command {
     /// Create, list, resize, limit, rename and delete volumes
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(Volume),
+    /// Create, list, rename and delete snapshots, roll a volume back
+    #[command(subcommand, visible_alias = "snap", after_help = format!("Example:\n  spline snapshot create vm1@monday\n\n{}", crate::exit::HELP))]
+    Snapshot(crate::snapshot::SnapshotCommand),
+    /// Commands on clones.
+    #[command(flatten)]
+    Clones(crate::clone::CloneCommand),
     /// Serve volumes to NBD clients
     #[command(subcommand, after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock")]
     Nbd(Nbd),
@@ -121,12 +127,14 @@ pub enum Volume {
     #[command(after_help = "Example:\n  spline volume info disk0")]
     Info {
         /// The volume's name
+        #[arg(value_parser = value::volume)]
         name: VolumeName,
     },
     /// Enlarge a volume; guests see the new size at once or when they reconnect
     #[command(after_help = "Example:\n  spline volume resize disk0 20G")]
     Resize {
         /// The volume's name
+        #[arg(value_parser = value::volume)]
         name: VolumeName,
         /// The volume's new size; must not be smaller than the old one
         size: ByteSize,
@@ -148,6 +156,7 @@ pub enum Volume {
     #[command(after_help = "Example:\n  spline volume rename disk0 web-1")]
     Rename {
         /// The volume's name
+        #[arg(value_parser = value::volume)]
         name: VolumeName,
         /// The volume's new name
         #[arg(value_parser = value::new_volume)]
@@ -161,6 +170,7 @@ pub enum Volume {
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
     Rm {
         /// The volume's name
+        #[arg(value_parser = value::volume)]
         name: VolumeName,
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -168,6 +178,9 @@ pub enum Volume {
         /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
         #[arg(long)]
         force: bool,
+        /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its clones go on working in any case
+        #[arg(long, value_enum)]
+        snapshots: Option<value::ItsSnapshots>,
     },
 }
 
@@ -282,7 +295,7 @@ pub struct MapAll {
 /// What every export has.
 #[derive(Args, Debug)]
 pub struct Export {
-    /// The volume, or file:/abs/path for a file that the gateway may serve
+    /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the gateway may serve
     #[arg(value_parser = value::exported)]
     pub volume: String,
     /// Refuse writes
@@ -439,7 +452,7 @@ pub enum Mds {
 #[derive(Args, Debug)]
 pub struct Scrub {
     /// Check only the data of this volume
-    #[arg(conflicts_with = "status")]
+    #[arg(conflicts_with = "status", value_parser = value::volume)]
     pub volume: Option<VolumeName>,
     /// Most bytes that each chunkserver reads per second, such as 50M (default: no limit)
     #[arg(long, value_name = "BYTES", conflicts_with = "status")]

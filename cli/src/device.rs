@@ -121,6 +121,7 @@ fn start(
         rustix::process::geteuid().is_root(),
         "only root can map volumes to devices, use sudo; other users can use spline nbd export"
     );
+    let wanted = export::as_served(wanted);
     load_driver()?;
     let _turn = turn()?;
     let known = export::known(Kind::Device, &wanted)?;

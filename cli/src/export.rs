@@ -44,6 +44,14 @@ impl Removed {
     }
 }
 
+/// Makes the export of a snapshot read-only, which it need not be told.
+pub fn as_served(wanted: args::Export) -> args::Export {
+    match args::value::snapshot(&wanted.volume) {
+        Ok(_) => args::Export { read_only: true, shared: false, ..wanted },
+        Err(_) => wanted,
+    }
+}
+
 /// The directory of the sockets, logs and status files.
 fn dir(wanted: &args::Export) -> anyhow::Result<PathBuf> {
     Ok(std::path::absolute(&wanted.runtime_dir)?.join("nebd"))
@@ -89,6 +97,7 @@ fn default_socket(wanted: &args::Export, kind: Kind) -> anyhow::Result<PathBuf> 
 /// # Errors
 /// Why the volume is not served, or how an existing export differs.
 pub fn start(wanted: args::Export, listen: Listen) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+    let wanted = as_served(wanted);
     let (dir, kind) = (dir(&wanted)?, listen.kind());
     let spec = NebdSpec {
         log: files::log(&dir, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?),

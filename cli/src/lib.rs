@@ -3,16 +3,18 @@
 //! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an export, the libraries of the other
 //! processes (for `dev` only). Must never know: the data plane, raft, formats on disk.
 //!
-//! Modules in the order of a command: [`args`] → [`volume`], [`nbd`], [`vhost`], [`cluster`],
+//! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
 //! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
-//! [`shell`] → [`output`].
+//! [`shell`] → [`progress`], [`output`], [`exit`].
 
 pub mod args;
 pub mod backup;
+pub mod clone;
 pub mod cluster;
 pub mod confirm;
 pub mod dev;
 pub mod device;
+pub mod exit;
 pub mod export;
 pub mod gateway;
 pub mod limits;
@@ -22,8 +24,10 @@ pub mod nbd;
 pub mod nbd_client;
 pub mod nebd;
 pub mod output;
+pub mod progress;
 pub mod service;
 pub mod shell;
+pub mod snapshot;
 pub mod top;
 pub mod vhost;
 pub mod volume;
@@ -36,7 +40,7 @@ use std::process::ExitCode;
 /// Exit status for wrong usage.
 const WRONG_USAGE: u8 = 2;
 
-/// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2 wrong usage.
+/// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2 wrong usage, or one of [`exit`].
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     let json = arguments.iter().take_while(|argument| *argument != "--").any(|argument| argument == "--json");
@@ -45,14 +49,25 @@ pub fn main() -> ExitCode {
         Err(error) => return refuse(&error, json),
     };
     let output = Output { json: cli.global.json };
+    let tells_why = tells_why(&cli.command);
     match run(cli, output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<cluster::NotServing>() => ExitCode::from(cluster::NOT_SERVING),
         Err(error) => {
             output.fail(&error);
-            if error.is::<WrongUsage>() { WRONG_USAGE.into() } else { ExitCode::FAILURE }
+            match error.downcast_ref::<exit::Refused>() {
+                Some(refused) if tells_why => refused.status().into(),
+                _ if error.is::<WrongUsage>() => WRONG_USAGE.into(),
+                _ => ExitCode::FAILURE,
+            }
         }
     }
+}
+
+/// Whether a command has the statuses of [`exit`].
+fn tells_why(command: &args::Command) -> bool {
+    use args::Command::{Cluster, Dev, Mds, Top, Volume};
+    !matches!(command, Volume(_) | Cluster(_) | Mds(_) | Top(_) | Dev(_))
 }
 
 /// Reports wrong usage, or prints the help that was asked for.
@@ -68,6 +83,8 @@ fn refuse(error: &clap::Error, json: bool) -> ExitCode {
 fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     match cli.command {
         args::Command::Volume(command) => block_on(volume::run(command, &cli.global.mds, output)),
+        args::Command::Snapshot(command) => block_on(snapshot::run(command, &cli.global.mds, output)),
+        args::Command::Clones(command) => block_on(clone::run(command, &cli.global.mds, output)),
         args::Command::Cluster(command) => block_on(cluster::run(command, &cli.global.mds, output)),
         args::Command::Mds(command) => block_on(members::run(command, &cli.global.mds, output)),
         args::Command::Gateway(command) => block_on(gateway::run(command, output)),

@@ -6,13 +6,16 @@ pub mod activity;
 pub mod disks;
 pub mod members;
 pub mod recovery;
+pub mod snapshots;
 
 use crate::args::GATEWAY_ADMIN;
+use crate::args::value::ItsSnapshots;
+use crate::exit::Refused;
 use crate::gateway::admin::{Admin, GatewayStatus};
 use crate::limits::Limits;
 use crate::output::Output;
 use crate::service::Service;
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use serde::Serialize;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
@@ -52,7 +55,7 @@ const LOOK: Call = Call { cluster: None, repeat: Repeat::Harmless };
 static WARNED: Once = Once::new();
 
 /// A volume, as `volume ls` and `volume info` show it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Volume {
     /// Never reused.
     pub id: u64,
@@ -74,6 +77,14 @@ pub struct Volume {
     pub limits: Limits,
     /// Who has it open.
     pub session: Option<Session>,
+    /// Number of its snapshots, without hidden ones.
+    pub snapshots: u32,
+    /// What a clone reads through to: `vm1@a`, `vm1` or `backup ID`. Empty for other volumes.
+    pub parent: String,
+    /// Length of the chain below a clone.
+    pub layers: u32,
+    /// Set while it is rolled back.
+    pub rollback: Option<snapshots::Rollback>,
 }
 
 /// Who has a volume open.
@@ -369,8 +380,18 @@ impl MdsClient {
     }
 
     /// Deletes a volume; `force` as in [`rename`](Self::rename).
-    pub async fn delete(&self, name: &VolumeName, force: bool) -> anyhow::Result<()> {
-        let request = pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: String::new() };
+    pub async fn delete(
+        &self,
+        name: &VolumeName,
+        force: bool,
+        snapshots: Option<ItsSnapshots>,
+    ) -> anyhow::Result<()> {
+        let snapshots = match snapshots {
+            None => "",
+            Some(ItsSnapshots::Delete) => "delete",
+            Some(ItsSnapshots::Keep) => "keep",
+        };
+        let request = pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: snapshots.into() };
         self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
             .await
             .map(drop)
@@ -459,6 +480,19 @@ impl MdsClient {
         self.explain(leader_at(&self.addresses).ask(call, message, send).await)
     }
 
+    /// As [`change`](Self::change), for a call that succeeds if things are as asked already. It is repeated if the leader changes.
+    async fn ensure<M: Clone, T, F>(
+        &self,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat: Repeat::Harmless };
+        self.explain(leader_at(&self.addresses).ask(call, message, send).await)
+    }
+
     fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> anyhow::Result<T> {
         let stranger = |answered: Option<ClusterId>| {
             let home = self.home.as_ref()?;
@@ -492,7 +526,7 @@ impl MdsClient {
                 bail!("metadata server can not answer now: {} mds={address}", status.message())
             }
             code if status.message().is_empty() => bail!("{code} mds={address}"),
-            _ => bail!("{}", status.message()),
+            _ => Err(Refused::by(&status).map_or_else(|| anyhow!("{}", status.message()), Into::into)),
         }
     }
 
@@ -549,6 +583,10 @@ fn volume(pb: pb::Volume) -> Volume {
         segments_allocated: pb.segments_allocated,
         bytes_stored: pb.bytes_stored,
         limits: Limits::read(&pb.limits),
+        snapshots: pb.snapshots,
+        parent: pb.parent,
+        layers: pb.layers,
+        rollback: pb.rollback.map(snapshots::rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,
             gateway: s.gateway,

@@ -4,8 +4,9 @@
 
 mod list;
 
-use crate::args;
+use crate::args::{self, value::ItsSnapshots};
 use crate::confirm;
+use crate::mds::snapshots::Rollback;
 use crate::mds::{self as metadata, MdsClient, Volume};
 use crate::output::{Output, WrongUsage, ago, pairs, unix_ms};
 use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};
@@ -52,7 +53,9 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
         args::Volume::Rename { name, new_name, force } => {
             output.print(&client.rename(&name, &new_name, force).await?, changed)
         }
-        args::Volume::Rm { name, yes, force } => remove(&client, &name, yes, force, output).await,
+        args::Volume::Rm { name, yes, force, snapshots } => {
+            remove(&client, &name, yes, force, snapshots, output).await
+        }
     }
 }
 
@@ -70,15 +73,24 @@ async fn remove(
     name: &VolumeName,
     yes: bool,
     force: bool,
+    snapshots: Option<ItsSnapshots>,
     output: Output,
 ) -> anyhow::Result<()> {
     let volume = client.get(name).await?;
     let (size, stored) = (ByteSize(volume.size_bytes), ByteSize(volume.bytes_stored));
-    let question = format!("delete volume {name} ({size}, {stored} stored) and all its data?");
+    let with = match (volume.snapshots, snapshots) {
+        (0, _) => "and all its data".to_owned(),
+        (count, Some(ItsSnapshots::Delete)) => format!("and all its snapshots ({count})"),
+        (count, Some(ItsSnapshots::Keep)) => format!("but keep its snapshots ({count})"),
+        (count, None) => anyhow::bail!(
+            "volume has snapshots, add --snapshots delete or --snapshots keep: volume={name} snapshots={count}"
+        ),
+    };
+    let question = format!("delete volume {name} ({size}, {stored} stored) {with}?");
     if !yes && !confirm::confirmed(&question)? {
         anyhow::bail!("not deleted: volume={name}");
     }
-    client.delete(name, force).await?;
+    client.delete(name, force, snapshots).await?;
     output.print(&serde_json::json!({ "deleted": name.as_str() }), |_| format!("deleted {name}\n"))
 }
 
@@ -92,7 +104,14 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("on-unavailable", volume.on_unavailable.clone()),
         ("limits", volume.limits.to_string()),
         ("created", ago(now_ms.saturating_sub(volume.created_unix_ms))),
+        ("snapshots", volume.snapshots.to_string()),
     ];
+    if !volume.parent.is_empty() {
+        rows.extend([("parent", volume.parent.clone()), ("layers", volume.layers.to_string())]);
+    }
+    if let Some(Rollback { snapshot, copysets, copysets_left }) = &volume.rollback {
+        rows.push(("rolling back", format!("to {snapshot}, {copysets_left} of {copysets} copysets left")));
+    }
     match &volume.session {
         None => rows.push(("open by", "nobody".into())),
         Some(session) => {
@@ -122,18 +141,21 @@ mod tests {
             segments_allocated: 2,
             bytes_stored: 3 << 19,
             limits: Limits::read("iops=500"),
-            session: None,
+            ..Volume::default()
         }
     }
 
     #[test]
     fn pages_make_one_table() {
-        let volumes = [Volume { name: "a-longer-name".into(), ..example() }, example()];
+        let volumes = [
+            Volume { name: "a-longer-name".into(), snapshots: 2, parent: "a@b".into(), ..example() },
+            example(),
+        ];
         let mut pages = list::Pages::default();
         let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
-        let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY\n\
-                        a-longer-name  10 GiB  1.5 MiB   4096  wait            -\n\
-                        disk0          10 GiB  1.5 MiB   4096  wait            -\n";
+        let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  SNAPSHOTS  PARENT\n\
+                        a-longer-name  10 GiB  1.5 MiB   4096  wait            -                2  a@b\n\
+                        disk0          10 GiB  1.5 MiB   4096  wait            -                0  -\n";
         assert_eq!(text, expected);
     }
 

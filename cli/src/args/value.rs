@@ -12,6 +12,15 @@ const FILE: &str = "file:";
 /// The prefix of an image of Ceph.
 const RBD: &str = "rbd:";
 
+/// What becomes of the snapshots of a volume that is deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum ItsSnapshots {
+    /// They are deleted too
+    Delete,
+    /// They stay, and can be read and cloned
+    Keep,
+}
+
 /// A duration in whole seconds. A number without a unit means seconds.
 ///
 /// # Errors
@@ -21,7 +30,36 @@ pub fn seconds(text: &str) -> Result<u32, String> {
     u32::try_from(seconds).map_err(|_| format!("duration is too long: value={text:?} limit={}s", u32::MAX))
 }
 
-/// The name of what is exported: a volume, or a local file as `file:/abs/path`.
+/// The name of a volume, and not of a snapshot.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn volume(text: &str) -> Result<VolumeName, String> {
+    let name: VolumeName = text.parse()?;
+    match name.snapshot() {
+        Some(_) => {
+            Err("a name with @ means a snapshot, but this needs a volume; see spline snapshot --help".into())
+        }
+        None => Ok(name),
+    }
+}
+
+/// The name of a snapshot: `VOLUME@SNAPSHOT`.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn snapshot(text: &str) -> Result<VolumeName, String> {
+    let name: VolumeName = text.parse()?;
+    match name.snapshot() {
+        _ if text.starts_with(FILE) || text.starts_with(RBD) => {
+            Err("this is for volumes of the cluster, not for local files or images of Ceph".into())
+        }
+        Some(_) => Ok(name),
+        None => Err(format!("this needs a snapshot, write {text}@NAME")),
+    }
+}
+
+/// The name of what is exported: a volume, a snapshot, or a local file as `file:/abs/path`.
 ///
 /// # Errors
 /// What is wrong with it.
@@ -49,7 +87,7 @@ pub fn limited(text: &str) -> Result<VolumeName, String> {
         true => Err(format!(
             "a local file or an image of Ceph has its limits in the gateway's config: add [[limit]] with volume = \"{text}\", then reload the gateway"
         )),
-        false => text.parse(),
+        false => volume(text),
     }
 }
 
@@ -58,7 +96,7 @@ pub fn limited(text: &str) -> Result<VolumeName, String> {
 /// # Errors
 /// What is wrong with it.
 pub fn new_volume(text: &str) -> Result<VolumeName, String> {
-    let name: VolumeName = text.parse()?;
+    let name = volume(text)?;
     for (prefix, what) in [(FILE, "a local file"), (RBD, "an image of Ceph")] {
         if text.starts_with(prefix) {
             return Err(format!("a name that begins with {prefix} means {what}, choose another name"));
@@ -82,7 +120,7 @@ mod tests {
         for good in ["disk0", "vm/web", "a.vhost", "files", &"x".repeat(VOLUME_BYTES_MAX)] {
             assert!(new_volume(good).is_ok(), "{good}");
         }
-        for bad in ["file:/srv/a", "file:a", "rbd:vms/a", "a b", &"x".repeat(VOLUME_BYTES_MAX + 1)] {
+        for bad in ["file:/srv/a", "file:a", "rbd:vms/a", "a@b", "a b", &"x".repeat(VOLUME_BYTES_MAX + 1)] {
             assert!(new_volume(bad).is_err(), "{bad}");
         }
     }

@@ -202,7 +202,7 @@ mod tests {
             segments_allocated: 0,
             bytes_stored: 0,
             limits: Limits::default(),
-            session: None,
+            ..Volume::default()
         };
         assert_eq!(left_on(&volume, Some(2000)).expect("its own"), Some(2000));
         assert_eq!(left_on(&volume, Some(1000)).expect("its own, new"), None);

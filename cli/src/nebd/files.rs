@@ -3,7 +3,7 @@
 //! these names, so they must not change.
 //!
 //! Called when an export is started. Pure. Invariant: no two exports share a file. If two names would be the same, the later one gets a
-//! digest. So does a name that is too long. Volume names contain no `+`.
+//! digest. So does a name that is too long. Volume names contain no `+` before an `@`, and no `/` after it.
 
 use super::status::{ExportStatus, Kind};
 use anyhow::ensure;
@@ -98,6 +98,7 @@ mod tests {
             (Kind::Nbd, "vm/web", "vm+web.sock"),
             (Kind::Nbd, "file:/srv/a.img", "srv+a.img.sock"),
             (Kind::Vhost, "file:/srv/a.img", "srv+a.img.vhost.sock"),
+            (Kind::Nbd, "vm/web@a", "vm+web@a.sock"),
             (Kind::Nbd, "a.vhost", "a.vhost.sock"),
         ] {
             let found = socket(Path::new(DIR), kind, volume, &[]).expect("fits");
@@ -111,7 +112,7 @@ mod tests {
         let dir = Path::new(DIR);
         let long = ["x".repeat(200), "x".repeat(201), "x".repeat(200) + "/y", "x".repeat(VOLUME_BYTES_MAX)];
         let long_file = format!("file:/{}", long[0]);
-        let short = ["x", "file:/x", "a/b", "a", "a.vhost"];
+        let short = ["x", "file:/x", "a/b", "a", "a.vhost", "a@b", "a@b.vhost"];
         let volumes: Vec<&str> =
             short.into_iter().chain(long.iter().map(String::as_str)).chain([&*long_file]).collect();
         let backwards: Vec<&str> = volumes.iter().rev().copied().collect();

@@ -6,9 +6,10 @@ use crate::mds::{MdsClient, Volume};
 use crate::output::{Output, table, write_part};
 use spline_types::ByteSize;
 
-const TITLES: [&str; 6] = ["name", "size", "stored", "block", "on-unavailable", "open by"];
+const TITLES: [&str; 8] =
+    ["name", "size", "stored", "block", "on-unavailable", "open by", "snapshots", "parent"];
 /// Columns that are aligned to the right.
-const RIGHT: [usize; 3] = [1, 2, 3];
+const RIGHT: [usize; 4] = [1, 2, 3, 6];
 
 pub(super) async fn run(client: &MdsClient, output: Output) -> anyhow::Result<()> {
     if output.json {
@@ -57,5 +58,7 @@ fn row(volume: &Volume) -> Vec<String> {
         volume.block_size.to_string(),
         volume.on_unavailable.clone(),
         volume.session.as_ref().map_or_else(|| "-".into(), |session| session.gateway.clone()),
+        volume.snapshots.to_string(),
+        if volume.parent.is_empty() { "-".into() } else { volume.parent.clone() },
     ]
 }

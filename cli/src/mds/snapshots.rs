@@ -1,0 +1,181 @@
+//! The calls on snapshots and clones.
+
+use super::{MdsClient, Volume, volume};
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::snapshots_client::SnapshotsClient;
+use spline_types::{ByteSize, SnapshotName, VolumeName};
+
+/// Largest list of clones: the longest names of 100,000 volumes.
+const CHILDREN_BYTES_MAX: usize = 32 << 20;
+
+/// A snapshot, as `snapshot ls` shows it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Snapshot {
+    /// The id of its volume.
+    pub volume_id: u64,
+    /// It is the content at the end of this era. With `volume_id`, that is never reused.
+    pub era: u64,
+    /// The name of its volume.
+    pub volume: String,
+    /// The part of its name after the `@`.
+    pub name: String,
+    /// The size that its volume had, bytes.
+    pub size_bytes: u64,
+    /// When it was cut, milliseconds since 1970.
+    pub created_unix_ms: u64,
+    /// It was deleted, or cut for a clone or a task, and lives while something needs it.
+    pub hidden: bool,
+    /// A schedule made it, and will delete it.
+    pub scheduled: bool,
+    /// Clones that need it.
+    pub children: u32,
+}
+
+impl Snapshot {
+    /// `VOLUME@SNAPSHOT`
+    pub fn full_name(&self) -> String {
+        format!("{}@{}", self.volume, self.name)
+    }
+}
+
+/// Snapshots of one point.
+#[derive(Clone, Debug, Serialize)]
+pub struct Cut {
+    /// One for each volume.
+    pub snapshots: Vec<Snapshot>,
+    /// They were there before the call.
+    pub existed: bool,
+}
+
+/// A snapshot that is gone.
+#[derive(Clone, Debug, Serialize)]
+pub struct Deleted {
+    /// `VOLUME@SNAPSHOT`
+    pub name: String,
+    /// It was there before the call.
+    pub existed: bool,
+    /// Some of what keeps its space, such as "clone vm2".
+    pub needed_by: Vec<String>,
+}
+
+/// A clone.
+#[derive(Clone, Debug, Serialize)]
+pub struct Cloned {
+    /// The clone.
+    pub volume: Volume,
+    /// It was there before the call.
+    pub existed: bool,
+}
+
+/// A rollback that is under way.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Rollback {
+    /// The snapshot to which the volume goes back.
+    pub snapshot: String,
+    /// Copysets that have a part in it.
+    pub copysets: u32,
+    /// Those that have not done it yet.
+    pub copysets_left: u32,
+}
+
+impl MdsClient {
+    /// Cuts snapshots at one point.
+    pub async fn cut(&self, names: &[VolumeName], force: bool) -> anyhow::Result<Cut> {
+        let request =
+            pb::CreateSnapshotsRequest { names: names.iter().map(ToString::to_string).collect(), force };
+        let reply = self
+            .ensure(request, |to, request| async { SnapshotsClient::new(to).create(request).await })
+            .await?;
+        Ok(Cut { snapshots: reply.snapshots.into_iter().map(snapshot).collect(), existed: reply.existed })
+    }
+
+    /// The snapshots of one volume or of all, the oldest of each volume first.
+    pub async fn snapshots(&self, of: Option<&VolumeName>, hidden: bool) -> anyhow::Result<Vec<Snapshot>> {
+        let (volume, mut all, mut after) =
+            (of.map(ToString::to_string).unwrap_or_default(), Vec::new(), None);
+        loop {
+            let request = pb::ListSnapshotsRequest { volume: volume.clone(), hidden, after };
+            let reply = self
+                .look(request, |to, request| async { SnapshotsClient::new(to).list(request).await })
+                .await?;
+            all.extend(reply.snapshots.into_iter().map(snapshot));
+            after = reply.next;
+            if after.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Renames a snapshot.
+    pub async fn rename_snapshot(
+        &self,
+        name: &VolumeName,
+        new_name: &SnapshotName,
+    ) -> anyhow::Result<Snapshot> {
+        let request = pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
+        self.ensure(request, |to, request| async { SnapshotsClient::new(to).rename(request).await })
+            .await
+            .map(snapshot)
+    }
+
+    /// Deletes a snapshot, if it exists.
+    pub async fn delete_snapshot(&self, name: &str) -> anyhow::Result<Deleted> {
+        let request = pb::SnapshotRequest { name: name.to_owned() };
+        let reply = self
+            .ensure(request, |to, request| async { SnapshotsClient::new(to).delete(request).await })
+            .await?;
+        Ok(Deleted { name: name.to_owned(), existed: reply.existed, needed_by: reply.needed_by })
+    }
+
+    /// Begins a rollback. The call is not repeated: a guest might have written between the two.
+    pub async fn roll_back(&self, name: &VolumeName, force: bool) -> anyhow::Result<Volume> {
+        let request = pb::RollbackRequest { name: name.to_string(), force };
+        self.change(request, |to, request| async { SnapshotsClient::new(to).rollback(request).await })
+            .await
+            .map(volume)
+    }
+
+    /// Clones a snapshot or a volume.
+    pub async fn create_clone(
+        &self,
+        source: &VolumeName,
+        name: &VolumeName,
+        size: Option<ByteSize>,
+    ) -> anyhow::Result<Cloned> {
+        let size_bytes = size.map_or(0, |size| size.0);
+        let request =
+            pb::CreateCloneRequest { source: source.to_string(), name: name.to_string(), size_bytes };
+        let reply = self
+            .ensure(request, |to, request| async { SnapshotsClient::new(to).create_clone(request).await })
+            .await?;
+        Ok(Cloned { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })
+    }
+
+    /// The clones that need a snapshot, or any snapshot of a volume.
+    pub async fn children(&self, name: &VolumeName) -> anyhow::Result<Vec<String>> {
+        let asked = self.look(pb::SnapshotRequest { name: name.to_string() }, |to, request| async {
+            SnapshotsClient::new(to).max_decoding_message_size(CHILDREN_BYTES_MAX).children(request).await
+        });
+        Ok(asked.await?.volumes)
+    }
+}
+
+fn snapshot(pb: pb::Snapshot) -> Snapshot {
+    let pb::Snapshot {
+        volume_id,
+        era,
+        volume,
+        name,
+        size_bytes,
+        created_unix_ms,
+        hidden,
+        scheduled,
+        children,
+    } = pb;
+    Snapshot { volume_id, era, volume, name, size_bytes, created_unix_ms, hidden, scheduled, children }
+}
+
+pub(super) fn rollback(pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback) -> Rollback {
+    Rollback { snapshot, copysets, copysets_left }
+}
