@@ -1,1 +1,38 @@
-//! Backups of volumes in S3 or in a directory.
+//! Backups of volumes in S3 or in a directory. Everything starts at [`Store`]; `docs/backup-format.md` has the layout and the rules.
+//!
+//! Whatever has a manifest, and is pinned or not deleted, reads as its snapshot did (`backup_restores`). That holds without locks, if any
+//! number of calls run at once in any number of processes, and if each stops anywhere. So dropping a future cancels its call.
+//!
+//! Used by the worker. Must never know: clusters, tasks, or where a [`Source`] gets its data.
+
+mod cache;
+mod catalog;
+mod error;
+mod format;
+mod inventory;
+mod key;
+mod location;
+mod metrics;
+mod plan;
+mod probe;
+mod progress;
+mod reader;
+mod shelf;
+mod store;
+mod survey;
+mod sweep;
+mod upload;
+mod verify;
+
+pub use cache::Cache;
+pub use catalog::{Info, Listed};
+pub use error::{Error, Result};
+pub use key::{BackupId, BackupRef, Family};
+pub use location::{Keys, Location};
+pub use metrics::Metrics;
+pub use progress::Progress;
+pub use reader::Reader;
+pub use store::Store;
+pub use sweep::Swept;
+pub use upload::{Job, Outcome, Source, VOLUME_BACKUPS_MAX};
+pub use verify::Verified;

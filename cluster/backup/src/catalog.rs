@@ -1,0 +1,178 @@
+//! Lists, finds, deletes and pins backups.
+
+use crate::error::if_intact;
+use crate::format::Manifest;
+use crate::key::{Key, Object, ROOT, check_name};
+use crate::shelf::Shelf;
+use crate::store::each;
+use crate::{BackupId, BackupRef, Error, Family, Result, Store};
+use spline_types::{Era, Geometry, SegmentIndex, VolumeId};
+use std::collections::BTreeSet;
+
+/// What a backup says about itself.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Info {
+    /// The snapshot's size and block size.
+    pub geometry: Geometry,
+    /// The snapshot's era.
+    pub era: Era,
+    /// The volume's name at that time.
+    pub volume_name: String,
+    /// The snapshot's name, if it had one.
+    pub snapshot_name: String,
+    /// When the snapshot was cut, seconds since 1970.
+    pub created: u64,
+    /// Whether a schedule made it.
+    pub scheduled: bool,
+    /// Bytes in the store of all data that it names.
+    pub stored_bytes: u64,
+    /// Those of them that it did not take from its base.
+    pub own_bytes: u64,
+    /// The segments that have data, in order.
+    pub segments: Vec<SegmentIndex>,
+}
+
+impl Info {
+    pub(crate) fn of(manifest: &Manifest) -> Self {
+        let label = manifest.label.clone();
+        Self {
+            geometry: manifest.geometry,
+            era: manifest.era,
+            volume_name: label.volume_name,
+            snapshot_name: label.snapshot_name,
+            created: label.created,
+            scheduled: label.scheduled,
+            stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
+            own_bytes: label.own_bytes,
+            segments: manifest.segments.keys().copied().collect(),
+        }
+    }
+}
+
+/// A backup that counts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Listed {
+    /// Where it lies.
+    pub backup: BackupRef,
+    /// `None` if its manifest is damaged.
+    pub info: Option<Info>,
+    /// It was deleted, and only its pins keep it.
+    pub deleted: bool,
+    /// Who reads it.
+    pub pins: Vec<String>,
+    /// Objects that it needs, and that are known to be missing or damaged.
+    pub damaged_objects: u64,
+}
+
+impl Store {
+    /// The volumes of all clusters that have anything in the store, in order.
+    pub async fn families(&self) -> Result<Vec<Family>> {
+        let mut families = Vec::new();
+        for cluster in self.folders(&format!("{ROOT}/")).await? {
+            if check_name("a cluster", &cluster).is_ok() {
+                let names = self.folders(&format!("{ROOT}/{cluster}/")).await?;
+                let volumes = names.iter().filter_map(|name| name.parse().ok()).map(VolumeId::new);
+                families.extend(volumes.map(|volume| Family { cluster: cluster.clone(), volume }));
+            }
+        }
+        families.sort();
+        Ok(families)
+    }
+
+    /// The backups of a volume, oldest first.
+    pub async fn list(&self, family: &Family) -> Result<Vec<Listed>> {
+        let shelf = &Shelf::new(self, family)?;
+        let survey = &shelf.survey().await?;
+        let mut listed = each(survey.counted(), |key| async move {
+            let id = key.writer().id;
+            let (info, damaged_objects) = match if_intact(shelf.manifest(key).await)? {
+                Some(manifest) => {
+                    (Some(Info::of(&manifest)), count_damage(shelf, &manifest, &survey.damaged).await?)
+                }
+                None => (None, 1),
+            };
+            let (deleted, pins) = (survey.deleted.contains(&id), survey.users(id).cloned().collect());
+            Ok(Listed {
+                backup: BackupRef { family: family.clone(), id },
+                info,
+                deleted,
+                pins,
+                damaged_objects,
+            })
+        })
+        .await?;
+        if listed.iter().any(|listed| listed.damaged_objects > 0) {
+            // What was deleted and swept meanwhile is not damaged.
+            let later = shelf.survey().await?;
+            listed.retain(|listed| !later.is_dead(listed.backup.id));
+        }
+        listed.sort_by_key(|listed| (listed.info.as_ref().map(|info| info.era), listed.backup.id));
+        Ok(listed)
+    }
+
+    /// The backups of all volumes of all clusters, by volume, and then oldest first.
+    pub async fn list_all(&self) -> Result<Vec<Listed>> {
+        let mut listed =
+            each(self.families().await?, |family| async move { self.list(&family).await }).await?.concat();
+        listed.sort_by(|a, b| a.backup.family.cmp(&b.backup.family));
+        Ok(listed)
+    }
+
+    /// Looks for a backup in all families. It finds a deleted one until that is swept.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if there is none.
+    pub async fn find(&self, id: BackupId) -> Result<BackupRef> {
+        let found = each(self.families().await?, |family| async move {
+            let survey = Shelf::new(self, &family)?.survey_of(&["b/"]).await?;
+            Ok(survey.manifest(id).map(|_| BackupRef { family, id }))
+        });
+        found.await?.into_iter().flatten().min().ok_or_else(|| self.no_such(id))
+    }
+
+    /// Deletes a backup, finished or not. Who has pinned it reads on. A sweep frees the space.
+    pub async fn delete(&self, backup: &BackupRef) -> Result<()> {
+        Shelf::new(self, &backup.family)?.mark(Key::Deleted(backup.id)).await
+    }
+
+    /// Keeps a backup readable until [`Self::unpin`], which must follow also if this call fails. After that, the name `user` must not be
+    /// used again: the store may carry out the removal once more.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if the backup is not finished, or deleted.
+    pub async fn pin(&self, backup: &BackupRef, user: &str) -> Result<Info> {
+        check_name("a pin", user)?;
+        let shelf = Shelf::new(self, &backup.family)?;
+        // Only spares a pin that would hold what is known to be deleted.
+        shelf.usable(backup.id).await?;
+        Ok(Info::of(&shelf.pin(backup.id, user).await?))
+    }
+
+    /// Removes a pin, if it exists.
+    pub async fn unpin(&self, backup: &BackupRef, user: &str) -> Result<()> {
+        check_name("a pin", user)?;
+        Shelf::new(self, &backup.family)?.remove(Key::Pin(backup.id, user.into())).await
+    }
+
+    pub(crate) fn no_such(&self, id: BackupId) -> Error {
+        Error::NotFound(format!(
+            "the backup does not exist or was deleted, see `spline backup ls`: backup={id} store={}",
+            self.name
+        ))
+    }
+}
+
+/// How many of these objects a backup needs. Reads only the lists of their segments.
+async fn count_damage(shelf: &Shelf, manifest: &Manifest, damaged: &BTreeSet<Object>) -> Result<u64> {
+    let indexes: BTreeSet<_> = damaged.iter().filter_map(|object| object.segment()).collect();
+    let mut count = 0;
+    for index in indexes {
+        let Some(segment) = manifest.segments.get(&index) else { continue };
+        count += if_intact(shelf.list(Object::List(segment.writer, index)).await)?.map_or(1, |list| {
+            list.iter()
+                .filter(|(eighth, entry)| damaged.contains(&Object::Data(entry.writer, index, **eighth)))
+                .count()
+        });
+    }
+    Ok(count as u64)
+}

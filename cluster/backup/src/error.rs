@@ -1,0 +1,44 @@
+//! Why a call failed.
+
+use spline_types::Fault;
+
+/// Why a call failed. The texts are for operators.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Error {
+    /// The store does not answer, or not usefully. Requests were repeated already.
+    #[error("{0}")]
+    Unavailable(String),
+    /// Somebody must change keys, rights, space or the build first.
+    #[error("{0}")]
+    Refused(String),
+    /// An argument makes no sense.
+    #[error("{0}")]
+    Invalid(String),
+    /// The backup does not exist, or was deleted.
+    #[error("{0}")]
+    NotFound(String),
+    /// An object is missing, or is not what was written.
+    #[error("{0}")]
+    Damaged(String),
+    /// The snapshot could not be read.
+    #[error("can not read the snapshot: {0}")]
+    Source(Fault),
+}
+
+impl Error {
+    /// Whether the same call may succeed later, without anybody's help.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::Source(Fault::Unavailable(_)))
+    }
+}
+
+/// The result of a call.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Turns damage into `None`, for callers that can go on without the object.
+pub(crate) fn if_intact<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Error::Damaged(_)) => Ok(None),
+        other => other.map(Some),
+    }
+}

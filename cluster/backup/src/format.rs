@@ -1,0 +1,231 @@
+//! The bytes of data, lists and manifests. `docs/backup-format.md` describes them. Pure.
+
+use crate::key::{BackupId, Object, Writer};
+use aws_lc_rs::digest;
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+use spline_types::limits::{EIGHTH_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
+use spline_types::{BlockSize, Era, Geometry, Level, SegmentIndex, Versions};
+use std::collections::BTreeMap;
+
+/// Versions of lists and manifests. A new way to pack data needs a new one, too.
+const VERSIONS: Versions = Versions::new(&[(1, Level::SNAPSHOTS)]);
+const MAGIC: [u8; 4] = *b"SPLB";
+/// First bytes of data objects.
+const PLAIN: u8 = 0;
+const ZSTD: u8 = 1;
+/// The fastest regular level: workers share their cores with servers or guests.
+const ZSTD_LEVEL: i32 = 1;
+const SEGMENT_EIGHTHS: u16 = (SEGMENT_BYTES / EIGHTH_BYTES as u64) as u16;
+
+pub(crate) type Hash = [u8; 32];
+
+/// Why bytes were not accepted.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Unreadable {
+    Damaged,
+    /// They are intact, and of this version.
+    Newer(u32),
+}
+
+pub(crate) fn sha256(parts: &[&[u8]]) -> Hash {
+    let mut context = digest::Context::new(&digest::SHA256);
+    parts.iter().for_each(|part| context.update(part));
+    let mut hash = Hash::default();
+    hash.copy_from_slice(context.finish().as_ref());
+    hash
+}
+
+/// An eighth without the zeros at its end. So the last eighth of a volume keeps its hash when the volume grows.
+pub(crate) fn trim(mut data: Bytes) -> Bytes {
+    static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
+    for step in [ZEROS.len(), 256, 1] {
+        while data.ends_with(&ZEROS[..step]) {
+            data.truncate(data.len() - step);
+        }
+    }
+    data
+}
+
+pub(crate) fn pack(data: &[u8]) -> Bytes {
+    match zstd::bulk::compress(data, ZSTD_LEVEL) {
+        Ok(packed) if packed.len() < data.len() => [&[ZSTD], &packed[..]].concat().into(),
+        _ => [&[PLAIN], data].concat().into(),
+    }
+}
+
+pub(crate) fn unpack(packed: &[u8], entry: &Entry) -> Result<Bytes, Unreadable> {
+    let data = match packed.split_first().filter(|_| packed.len() == entry.length as usize) {
+        Some((&PLAIN, rest)) => Some(rest.to_vec()),
+        Some((&ZSTD, rest)) => zstd::bulk::decompress(rest, EIGHTH_BYTES as usize).ok(),
+        _ => None,
+    };
+    let data = data.filter(|data| sha256(&[data]) == entry.hash).ok_or(Unreadable::Damaged)?;
+    // Without spare capacity, which the cache would not count.
+    Ok(data.into_boxed_slice().into())
+}
+
+/// A set of the eighths of a segment: a byte for each chunk, lowest bit first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Eighths(pub(crate) [u8; SEGMENT_CHUNKS as usize]);
+
+impl Eighths {
+    pub(crate) const NONE: Self = Self([0; SEGMENT_CHUNKS as usize]);
+
+    pub(crate) fn has(&self, eighth: u16) -> bool {
+        (self.0[usize::from(eighth / 8)] >> (eighth % 8)) & 1 == 1
+    }
+
+    pub(crate) fn add(&mut self, eighth: u16) {
+        self.0[usize::from(eighth / 8)] |= 1 << (eighth % 8);
+    }
+
+    pub(crate) fn without(self, other: Self) -> Self {
+        Self(std::array::from_fn(|chunk| self.0[chunk] & !other.0[chunk]))
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.0.iter().map(|byte| u64::from(byte.count_ones())).sum()
+    }
+
+    pub(crate) fn iter(self) -> impl Iterator<Item = u16> {
+        (0..SEGMENT_EIGHTHS).filter(move |eighth| self.has(*eighth))
+    }
+}
+
+/// What a list says about an eighth.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Entry {
+    pub(crate) writer: Writer,
+    /// Of the object.
+    pub(crate) length: u32,
+    /// Of the trimmed content.
+    pub(crate) hash: Hash,
+}
+
+/// The eighths of a segment that are not all zeros.
+pub(crate) type List = BTreeMap<u16, Entry>;
+
+/// What a manifest says about a segment: enough to see that the next backup can name the same list, without reading it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Segment {
+    /// Of the list.
+    pub(crate) writer: Writer,
+    pub(crate) stored_bytes: u64,
+    pub(crate) stored: Eighths,
+}
+
+/// What a manifest tells people. It is JSON, and fields that a build does not know are ignored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Label {
+    pub(crate) volume_name: String,
+    pub(crate) snapshot_name: String,
+    pub(crate) created: u64,
+    pub(crate) scheduled: bool,
+    pub(crate) own_bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Manifest {
+    pub(crate) geometry: Geometry,
+    pub(crate) era: Era,
+    pub(crate) label: Label,
+    pub(crate) segments: BTreeMap<SegmentIndex, Segment>,
+}
+
+/// The checksum covers the key, so an object that is answered in place of another counts as damaged.
+fn seal(key: Object, body: &[u8]) -> Bytes {
+    let mut bytes = [&MAGIC, &VERSIONS.at(Level::SNAPSHOTS).to_le_bytes(), body].concat();
+    bytes.extend(sha256(&[key.to_string().as_bytes(), &bytes]));
+    bytes.into()
+}
+
+fn unseal<T>(
+    key: Object,
+    bytes: &[u8],
+    parse: impl FnOnce(&mut &[u8]) -> Option<T>,
+) -> Result<T, Unreadable> {
+    let (mut body, sum) = bytes.split_last_chunk().ok_or(Unreadable::Damaged)?;
+    if sha256(&[key.to_string().as_bytes(), body]) != *sum || take(&mut body) != Some(MAGIC) {
+        return Err(Unreadable::Damaged);
+    }
+    let version = body.try_get_u32_le().map_err(|_| Unreadable::Damaged)?;
+    VERSIONS.read(version).ok_or(Unreadable::Newer(version))?;
+    parse(&mut body).ok_or(Unreadable::Damaged)
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+fn put_writer(body: &mut Vec<u8>, writer: Writer) {
+    body.put_u64_le(writer.id.0);
+    body.put_u64_le(writer.attempt);
+}
+
+fn take_writer(body: &mut &[u8]) -> Option<Writer> {
+    Some(Writer { id: BackupId(body.try_get_u64_le().ok()?), attempt: body.try_get_u64_le().ok()? })
+}
+
+pub(crate) fn encode_list(key: Object, list: &List) -> Bytes {
+    let mut body = Vec::new();
+    for (eighth, entry) in list {
+        body.put_u16_le(*eighth);
+        put_writer(&mut body, entry.writer);
+        body.put_u32_le(entry.length);
+        body.put_slice(&entry.hash);
+    }
+    seal(key, &body)
+}
+
+pub(crate) fn decode_list(key: Object, bytes: &[u8]) -> Result<List, Unreadable> {
+    unseal(key, bytes, |body| {
+        let mut list = List::new();
+        while !body.is_empty() {
+            let eighth = body.try_get_u16_le().ok().filter(|eighth| *eighth < SEGMENT_EIGHTHS)?;
+            list.insert(
+                eighth,
+                Entry { writer: take_writer(body)?, length: body.try_get_u32_le().ok()?, hash: take(body)? },
+            );
+        }
+        Some(list)
+    })
+}
+
+pub(crate) fn encode_manifest(key: Object, manifest: &Manifest) -> Bytes {
+    let label = serde_json::to_vec(&manifest.label).expect("texts and numbers are JSON");
+    let mut body = Vec::new();
+    body.put_u64_le(manifest.geometry.size);
+    body.put_u32_le(manifest.geometry.block_size.bytes());
+    body.put_u64_le(manifest.era.get());
+    body.put_u32_le(label.len() as u32);
+    body.put_slice(&label);
+    for (index, segment) in &manifest.segments {
+        body.put_u32_le(index.get());
+        put_writer(&mut body, segment.writer);
+        body.put_u64_le(segment.stored_bytes);
+        body.put_slice(&segment.stored.0);
+    }
+    seal(key, &body)
+}
+
+pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unreadable> {
+    unseal(key, bytes, |body| {
+        let size = body.try_get_u64_le().ok().filter(|size| *size <= VOLUME_BYTES_MAX)?;
+        let geometry = Geometry { size, block_size: BlockSize::from_bytes(body.try_get_u32_le().ok()?)? };
+        let era = Era::new(body.try_get_u64_le().ok()?);
+        let label_bytes = body.try_get_u32_le().ok()? as usize;
+        let label = serde_json::from_slice(body.split_off(..label_bytes)?).ok()?;
+        let mut segments = BTreeMap::new();
+        while !body.is_empty() {
+            let index = body.try_get_u32_le().ok().filter(|index| *index < geometry.segments())?;
+            let writer = take_writer(body)?;
+            let stored_bytes = body.try_get_u64_le().ok().filter(|bytes| *bytes < 2 * SEGMENT_BYTES)?;
+            segments.insert(
+                SegmentIndex::new(index),
+                Segment { writer, stored_bytes, stored: Eighths(take(body)?) },
+            );
+        }
+        Some(Manifest { geometry, era, label, segments })
+    })
+}

@@ -1,0 +1,122 @@
+//! The folder of one family: reads and writes its objects and marks, and checks what it reads.
+
+use crate::format::{self, Entry, List, Manifest, Unreadable};
+use crate::key::{Key, Object, ROOT, check_name};
+use crate::store::aside;
+use crate::survey::Survey;
+use crate::{BackupId, Error, Family, Result, Store};
+use bytes::Bytes;
+use std::fmt::Display;
+
+/// An object counts as damaged after so many wrong answers in a row. Fewer may be the fault of the way, or of one of the store's replicas.
+const READS_MAX: usize = 4;
+/// The content of marks. Some servers take empty objects for folders.
+const MARK: &[u8] = b"\n";
+
+#[derive(Clone)]
+pub(crate) struct Shelf {
+    pub(crate) store: Store,
+    folder: String,
+}
+
+impl Shelf {
+    pub(crate) fn new(store: &Store, family: &Family) -> Result<Self> {
+        check_name("a cluster", &family.cluster)?;
+        Ok(Self { store: store.clone(), folder: format!("{ROOT}/{}/{}/", family.cluster, family.volume) })
+    }
+
+    pub(crate) fn path(&self, key: impl Display) -> String {
+        format!("{}{key}", self.folder)
+    }
+
+    pub(crate) async fn mark(&self, key: Key) -> Result<()> {
+        self.store.put(&self.path(key), &Bytes::from_static(MARK)).await
+    }
+
+    pub(crate) async fn mark_damaged(&self, object: Object) -> Result<()> {
+        tracing::error!(store = %self.store.name, key = self.path(object), "an object of a backup is missing or damaged");
+        self.store.metrics.damaged_objects.inc();
+        self.mark(Key::Damaged(object)).await
+    }
+
+    pub(crate) async fn remove(&self, key: Key) -> Result<()> {
+        self.store.remove(&self.path(key)).await
+    }
+
+    /// Lists deletions, then pins, then manifests. `backup_restores` depends on this order. A reader pins and then looks for the deletion:
+    /// so who sees a deletion that the reader missed, sees the pin. A backup writes its manifest and then unpins its base: so who misses
+    /// the pin, sees the manifest.
+    pub(crate) async fn survey(&self) -> Result<Survey> {
+        self.survey_of(&["x/", "p/", "b/"]).await
+    }
+
+    /// A survey that knows only these folders.
+    pub(crate) async fn survey_of(&self, folders: &[&str]) -> Result<Survey> {
+        let mut survey = Survey::default();
+        for folder in folders {
+            for name in self.store.names(&self.path(folder)).await? {
+                survey.add(format!("{folder}{name}"));
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Pins a backup, and returns its manifest if it was not deleted before. The pin stays in any case.
+    pub(crate) async fn pin(&self, id: BackupId, user: &str) -> Result<Manifest> {
+        self.mark(Key::Pin(id, user.into())).await?;
+        self.manifest(self.usable(id).await?).await
+    }
+
+    /// The manifest's key, if the backup is finished and not deleted.
+    pub(crate) async fn usable(&self, id: BackupId) -> Result<Object> {
+        let survey = self.survey_of(&["x/", "b/"]).await?;
+        survey.manifest(id).filter(|_| !survey.deleted.contains(&id)).ok_or_else(|| self.store.no_such(id))
+    }
+
+    pub(crate) async fn manifest(&self, key: Object) -> Result<Manifest> {
+        self.read(key, move |bytes| format::decode_manifest(key, bytes)).await
+    }
+
+    pub(crate) async fn list(&self, key: Object) -> Result<List> {
+        self.read(key, move |bytes| format::decode_list(key, bytes)).await
+    }
+
+    /// The trimmed content of an eighth.
+    pub(crate) async fn data(&self, key: Object, entry: Entry) -> Result<Bytes> {
+        self.read(key, move |bytes| format::unpack(bytes, &entry)).await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        key: Object,
+        decode: impl Fn(&[u8]) -> Result<T, Unreadable> + Copy + Send + 'static,
+    ) -> Result<T> {
+        let (store, key, mut state) = (&self.store.name, self.path(key), "missing");
+        for _ in 0..READS_MAX {
+            if let Some(bytes) = self.store.get(&key).await? {
+                match compute(bytes, decode).await? {
+                    Ok(value) => return Ok(value),
+                    Err(Unreadable::Damaged) => state = "damaged",
+                    Err(Unreadable::Newer(version)) => {
+                        return Err(Error::Refused(format!(
+                            "a newer build wrote this backup, install it on the workers: store={store} key={key} version={version}"
+                        )));
+                    }
+                }
+            }
+            self.store.metrics.wrong_answers.inc();
+        }
+        Err(Error::Damaged(format!(
+            "an object is {state}, `spline backup verify` finds the backups that need it: store={store} key={key}"
+        )))
+    }
+}
+
+/// Hashes, packs or decodes bytes: on another thread, unless they are too few to be worth the way there.
+pub(crate) async fn compute<T: Send + 'static>(
+    bytes: Bytes,
+    work: impl FnOnce(&[u8]) -> T + Send + 'static,
+) -> Result<T> {
+    const FEW_BYTES: usize = 1024;
+    if bytes.len() <= FEW_BYTES { Ok(work(&bytes)) } else { aside(move || work(&bytes)).await }
+}

@@ -1,0 +1,318 @@
+//! One attempt to make a backup: pins a base, writes data, then lists, then the manifest.
+//!
+//! It names only objects of its pinned base, and objects of its own id. Sweeps take neither (`backup_restores`).
+
+use crate::error::if_intact;
+use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment};
+use crate::key::{Key, Object, Writer};
+use crate::plan::{self, Step};
+use crate::shelf::{Shelf, compute};
+use crate::store::{PARALLEL, each};
+use crate::survey::Survey;
+use crate::{BackupId, BackupRef, Error, Info, Progress, Result, Store};
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use futures_util::stream::FuturesUnordered;
+use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::sync::Semaphore;
+
+/// Most backups of a volume in one store. A sweep reads the lists of all.
+pub const VOLUME_BACKUPS_MAX: usize = 500;
+
+/// A snapshot.
+pub trait Source: Sync {
+    /// Its size and block size.
+    fn geometry(&self) -> Geometry;
+    /// All chunks that may have data, each with what changed after the snapshot of era `since`.
+    fn changes(&self, since: Option<Era>) -> impl Future<Output = Result<Vec<ChunkChanges>, Fault>> + Send;
+    /// Reads at most an eighth.
+    fn read(&self, range: ByteRange) -> impl Future<Output = Result<Bytes, Fault>> + Send;
+}
+
+/// A backup to make. Its attempts differ only in their number.
+#[derive(Clone, Debug)]
+pub struct Job {
+    /// Where it goes.
+    pub backup: BackupRef,
+    /// Later attempts have higher numbers.
+    pub attempt: u32,
+    /// The snapshot's era.
+    pub era: Era,
+    /// The volume's name.
+    pub volume_name: String,
+    /// The snapshot's name, if it has one.
+    pub snapshot_name: String,
+    /// When the snapshot was cut, seconds since 1970.
+    pub created: u64,
+    /// Whether a schedule asks for it.
+    pub scheduled: bool,
+    /// Build on no other backup.
+    pub full: bool,
+}
+
+/// What an attempt did.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    /// The backup.
+    pub info: Info,
+    /// The backup that it built on.
+    pub base: Option<BackupId>,
+    /// Bytes read from the snapshot.
+    pub read_bytes: u64,
+    /// Bytes written to the store.
+    pub sent_bytes: u64,
+    /// An eighth that was called unchanged differs from the base (`unchanged_is_equal`). This backup is a full one; earlier ones are suspect.
+    pub mismatch: bool,
+}
+
+impl Store {
+    /// Backs a snapshot up, and goes on from what earlier attempts left. They may still run. A backup that is given up must be deleted.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if it was deleted meanwhile, [`Error::Refused`] if the volume has too many.
+    pub async fn back_up(&self, job: &Job, source: &impl Source, progress: &Progress) -> Result<Outcome> {
+        let (shelf, id) = (Shelf::new(self, &job.backup.family)?, job.backup.id);
+        let (read_before, sent_before) = (progress.read_bytes(), progress.sent_bytes());
+        let survey = shelf.survey().await?;
+        if survey.deleted.contains(&id) {
+            return Err(self.no_such(id));
+        }
+        let hurt = survey.damaged.iter().filter_map(|object| object.segment()).collect();
+        let writer = Writer::new(id, job.attempt);
+        let upload =
+            Upload { shelf, survey, hurt, writer, job, source, progress, slots: Semaphore::new(PARALLEL) };
+        let (manifest, base, mismatch) = match upload.finished().await? {
+            Some(manifest) => (manifest, None, false),
+            None => upload.make().await?,
+        };
+        // Also after another attempt has finished: this ends the pins of all attempts in between.
+        let key = Object::Manifest(writer, job.era);
+        upload.send(key, &format::encode_manifest(key, &manifest)).await?;
+        upload.shelf.manifest(upload.shelf.usable(id).await?).await?;
+        if let Some(base) = base {
+            upload.unpin(base).await;
+        }
+        Ok(Outcome {
+            info: Info::of(&manifest),
+            base: base.filter(|_| !mismatch),
+            read_bytes: progress.read_bytes() - read_before,
+            sent_bytes: progress.sent_bytes() - sent_before,
+            mismatch,
+        })
+    }
+}
+
+struct Upload<'a, S> {
+    shelf: Shelf,
+    /// Taken at the start.
+    survey: Survey,
+    /// Segments in which some backup is damaged.
+    hurt: BTreeSet<SegmentIndex>,
+    writer: Writer,
+    job: &'a Job,
+    source: &'a S,
+    progress: &'a Progress,
+    /// Limits the eighths in memory. It is fair, so segments end one after the other, and an attempt that dies loses little.
+    slots: Semaphore,
+}
+
+impl<S: Source> Upload<'_, S> {
+    /// The manifest of another attempt.
+    async fn finished(&self) -> Result<Option<Manifest>> {
+        match self.survey.manifest(self.writer.id) {
+            Some(key) if key == Object::Manifest(key.writer(), self.job.era) => {
+                if_intact(self.shelf.manifest(key).await)
+            }
+            Some(key) => Err(Error::Invalid(format!(
+                "the id belongs to another snapshot's backup, start a new backup: key={key}"
+            ))),
+            None => Ok(None),
+        }
+    }
+
+    /// Writes data and lists. Returns the manifest, the pinned base, and whether that failed the comparison.
+    async fn make(&self) -> Result<(Manifest, Option<BackupId>, bool)> {
+        let (job, geometry) = (self.job, self.source.geometry());
+        if self.survey.counted().len() >= VOLUME_BACKUPS_MAX {
+            return Err(Error::Refused(format!(
+                "the volume has too many backups, delete some with `spline backup rm`: volume={} limit={VOLUME_BACKUPS_MAX}",
+                job.volume_name
+            )));
+        }
+        let (base_id, base) = self.pin_base().await?.unzip();
+        let changes = self.source.changes(base.as_ref().map(|base| base.era)).await.map_err(Error::Source)?;
+        let mut steps = plan::steps(geometry.size, &changes, base.as_ref());
+        let samples = plan::samples(&steps, self.writer.id.get());
+        let mismatch = each(samples, |(step, eighth)| self.differs(step, eighth)).await?.contains(&true);
+        if mismatch {
+            steps = plan::steps(geometry.size, &changes, None);
+        }
+        self.progress.add_total(steps.iter().map(|step| self.bytes_of(step.index, step.changed)).sum());
+        let earlier = self.earlier_lists().await?;
+        let written = each(steps, |step| self.segment(step, earlier.get(&step.index).copied())).await?;
+        let label = Label {
+            volume_name: job.volume_name.clone(),
+            snapshot_name: job.snapshot_name.clone(),
+            created: job.created,
+            scheduled: job.scheduled,
+            own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
+        };
+        let segments = written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
+        Ok((Manifest { geometry, era: job.era, label, segments }, base_id, mismatch))
+    }
+
+    async fn pin_base(&self) -> Result<Option<(BackupId, Manifest)>> {
+        if self.job.full {
+            return Ok(None);
+        }
+        for id in self.survey.bases(self.job.era) {
+            match self.shelf.pin(id, &self.writer.user()).await {
+                Ok(base) if base.geometry.size <= self.source.geometry().size => return Ok(Some((id, base))),
+                Ok(_) | Err(Error::NotFound(_) | Error::Damaged(_)) => self.unpin(id).await,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn unpin(&self, base: BackupId) {
+        if let Err(error) = self.shelf.remove(Key::Pin(base, self.writer.user())).await {
+            tracing::warn!(%base, %error, "a pin is left for the next sweep");
+        }
+    }
+
+    /// The latest list that other attempts have written for each segment.
+    async fn earlier_lists(&self) -> Result<BTreeMap<SegmentIndex, Object>> {
+        let folder = format!("s/{}/", self.writer.id);
+        let items = self.shelf.store.items(&self.shelf.path(&folder)).await?;
+        let keys: BTreeSet<_> =
+            items.iter().filter_map(|item| Key::parse(&format!("{folder}{}", item.name))).collect();
+        let list = |key| if let Key::Object(list) = key { list.segment().zip(Some(list)) } else { None };
+        Ok(keys.into_iter().filter_map(list).collect())
+    }
+
+    /// The base's list; `None` if it is damaged.
+    async fn base_list(&self, step: &Step) -> Result<Option<List>> {
+        let Some(base) = step.base else { return Ok(Some(List::new())) };
+        if_intact(self.shelf.list(Object::List(base.writer, step.index)).await)
+    }
+
+    /// Whether an eighth that is called unchanged differs from the base.
+    async fn differs(&self, step: Step, eighth: u16) -> Result<bool> {
+        let Some(list) = self.base_list(&step).await? else { return Ok(false) };
+        let hash = compute(self.read(step.index, eighth).await?, |data| {
+            (!data.is_empty()).then(|| format::sha256(&[data]))
+        })
+        .await?;
+        let differs = hash != list.get(&eighth).map(|entry| entry.hash);
+        if differs {
+            let (volume, offset) = (&self.job.volume_name, self.range_of(step.index, eighth).offset());
+            tracing::error!(
+                volume,
+                offset,
+                "data that is called unchanged differs from the last backup, making a full one"
+            );
+        }
+        Ok(differs)
+    }
+
+    /// Backs a segment up. Returns its line of the manifest, and the bytes of data that are this backup's own; `None` if it has only zeros.
+    async fn segment(
+        &self,
+        step: Step,
+        earlier: Option<Object>,
+    ) -> Result<Option<(SegmentIndex, Segment, u64)>> {
+        let index = step.index;
+        if step.is_as_base() && !self.hurt.contains(&index) {
+            return Ok(step.base.map(|segment| (index, segment, 0)));
+        }
+        let (mut list, missing) = self.inherit(&step, earlier).await?;
+        self.progress.add_total(self.bytes_of(index, missing.without(step.changed)));
+        self.progress.add_done(self.bytes_of(index, step.changed.without(missing)));
+        let mut uploads: FuturesUnordered<_> =
+            missing.iter().map(|eighth| self.eighth(index, eighth)).collect();
+        while let Some(entry) = uploads.try_next().await? {
+            list.extend(entry);
+        }
+        if list.is_empty() {
+            return Ok(None);
+        }
+        let key = Object::List(self.writer, index);
+        self.send(key, &format::encode_list(key, &list)).await?;
+        let mut stored = Eighths::NONE;
+        list.keys().for_each(|eighth| stored.add(*eighth));
+        let length = |entry: &Entry| u64::from(entry.length);
+        let own_bytes = list.values().filter(|entry| entry.writer.id == self.writer.id).map(length).sum();
+        Ok(Some((
+            index,
+            Segment { writer: self.writer, stored_bytes: list.values().map(length).sum(), stored },
+            own_bytes,
+        )))
+    }
+
+    /// What the store has of a segment already, and the eighths that are left to read.
+    async fn inherit(&self, step: &Step, earlier: Option<Object>) -> Result<(List, Eighths)> {
+        let (mut list, mut missing) = match self.base_list(step).await? {
+            Some(list) => (list, step.changed),
+            None => (List::new(), step.filled),
+        };
+        let unchanged = step.unchanged();
+        list.retain(|eighth, _| unchanged.has(*eighth));
+        if let Some(key) = earlier {
+            // The other entries are from that attempt's base, which this one may not have pinned.
+            let entries = if_intact(self.shelf.list(key).await)?.into_iter().flatten();
+            list.extend(entries.filter(|(_, entry)| entry.writer.id == self.writer.id));
+        }
+        let mut present = Eighths::NONE;
+        for (eighth, entry) in &list {
+            match self.survey.damaged.contains(&Object::Data(entry.writer, step.index, *eighth)) {
+                true => missing.add(*eighth),
+                false => present.add(*eighth),
+            }
+        }
+        list.retain(|eighth, _| present.has(*eighth));
+        Ok((list, missing.without(present)))
+    }
+
+    async fn eighth(&self, index: SegmentIndex, eighth: u16) -> Result<Option<(u16, Entry)>> {
+        let _slot = self.slots.acquire().await;
+        let data = self.read(index, eighth).await?;
+        let mut entry = None;
+        if !data.is_empty() {
+            let (hash, packed) = compute(data, |data| (format::sha256(&[data]), format::pack(data))).await?;
+            self.send(Object::Data(self.writer, index, eighth), &packed).await?;
+            entry = Some((eighth, Entry { writer: self.writer, length: packed.len() as u32, hash }));
+        }
+        self.progress.add_done(self.range_of(index, eighth).length());
+        Ok(entry)
+    }
+
+    /// The trimmed content of an eighth of the snapshot.
+    async fn read(&self, index: SegmentIndex, eighth: u16) -> Result<Bytes> {
+        let range = self.range_of(index, eighth);
+        let data = self.source.read(range).await.map_err(Error::Source)?;
+        if data.len() as u64 != range.length() {
+            return Err(Error::Invalid(format!(
+                "a read of the snapshot has the wrong length: range={range:?} bytes={}",
+                data.len()
+            )));
+        }
+        self.progress.add_read(range.length());
+        Ok(format::trim(data))
+    }
+
+    async fn send(&self, key: Object, bytes: &Bytes) -> Result<()> {
+        self.shelf.store.put(&self.shelf.path(key), bytes).await?;
+        self.progress.add_sent(bytes.len() as u64);
+        Ok(())
+    }
+
+    fn range_of(&self, index: SegmentIndex, eighth: u16) -> ByteRange {
+        plan::range_of(self.source.geometry().size, index, eighth)
+    }
+
+    fn bytes_of(&self, index: SegmentIndex, eighths: Eighths) -> u64 {
+        eighths.iter().map(|eighth| self.range_of(index, eighth).length()).sum()
+    }
+}
