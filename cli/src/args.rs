@@ -57,7 +57,7 @@ pub struct Global {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Create, list, resize, limit, rename and delete volumes
+    /// Create, list, resize, limit, rename, delete, save and load volumes
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(Volume),
     /// Create, list, rename and delete snapshots, roll a volume back
@@ -182,6 +182,9 @@ pub enum Volume {
         #[arg(long, value_enum)]
         snapshots: Option<value::ItsSnapshots>,
     },
+    /// Commands that copy content.
+    #[command(flatten)]
+    Transfer(crate::transfer::TransferCommand),
 }
 
 /// Block sizes to choose from.

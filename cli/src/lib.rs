@@ -1,7 +1,7 @@
 //! `spline`: the command line, and a whole cluster in one process to try Spline (`spline dev`).
 //!
 //! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an export, the libraries of the other
-//! processes (for `dev` only). Must never know: the data plane, raft, formats on disk.
+//! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
 //! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
 //! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
@@ -29,6 +29,7 @@ pub mod service;
 pub mod shell;
 pub mod snapshot;
 pub mod top;
+pub mod transfer;
 pub mod vhost;
 pub mod volume;
 
@@ -67,7 +68,8 @@ pub fn main() -> ExitCode {
 /// Whether a command has the statuses of [`exit`].
 fn tells_why(command: &args::Command) -> bool {
     use args::Command::{Cluster, Dev, Mds, Top, Volume};
-    !matches!(command, Volume(_) | Cluster(_) | Mds(_) | Top(_) | Dev(_))
+    matches!(command, Volume(args::Volume::Transfer(_)))
+        || !matches!(command, Volume(_) | Cluster(_) | Mds(_) | Top(_) | Dev(_))
 }
 
 /// Reports wrong usage, or prints the help that was asked for.

@@ -23,7 +23,7 @@ use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::volumes_client::VolumesClient;
-use spline_types::{ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
+use spline_types::{BlockSize, ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
@@ -273,6 +273,11 @@ impl MdsClient {
         Ok(Self { home: cluster.map(|cluster| Home { cluster, output }), ..client? })
     }
 
+    /// The given addresses, from the first that answers.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
     /// Creates a volume.
     ///
     /// # Errors
@@ -305,6 +310,25 @@ impl MdsClient {
             );
         }
         Ok(volume)
+    }
+
+    /// Creates a volume that the metadata server deletes if it is left alone before it is renamed.
+    pub async fn create_provisional(
+        &self,
+        name: &VolumeName,
+        size: ByteSize,
+        block_size: BlockSize,
+    ) -> anyhow::Result<()> {
+        let request = pb::CreateVolumeRequest {
+            name: name.to_string(),
+            size_bytes: size.0,
+            block_size: block_size.bytes(),
+            provisional: true,
+            ..Default::default()
+        };
+        self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
+            .await
+            .map(drop)
     }
 
     /// All volumes.
@@ -352,7 +376,7 @@ impl MdsClient {
     /// Grows a volume.
     pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> anyhow::Result<Volume> {
         let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
-        self.change(request, |to, request| async { VolumesClient::new(to).resize(request).await })
+        self.ensure(request, |to, request| async { VolumesClient::new(to).resize(request).await })
             .await
             .map(volume)
     }

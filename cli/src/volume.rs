@@ -36,6 +36,7 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
             output.print(&client.create(&name, size, block_size, on_unavailable, limits).await?, changed)
         }
+        args::Volume::Transfer(command) => crate::transfer::run(command, client, output).await,
         args::Volume::Ls => list::run(&client, output).await,
         args::Volume::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))

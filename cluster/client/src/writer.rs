@@ -16,6 +16,7 @@ use spline_types::{
 };
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -29,6 +30,8 @@ const PARALLEL: usize = 16;
 pub struct VolumeWriter {
     client: VolumeClient,
     geometry: Geometry,
+    /// A larger size than at the opening, or 0.
+    grown: AtomicU64,
     /// Locked during an allocation.
     segments: Mutex<HashMap<SegmentIndex, Arc<[CopysetId]>>>,
     _renewing: Renewing,
@@ -62,6 +65,7 @@ impl ClusterClient {
         Ok(VolumeWriter {
             client,
             geometry: opened.geometry,
+            grown: AtomicU64::new(0),
             segments: Mutex::new(opened.segments),
             _renewing,
         })
@@ -87,9 +91,14 @@ impl VolumeWriter {
         self.client.volume
     }
 
-    /// Its size and block size when it was opened.
+    /// Its size and block size.
     pub fn geometry(&self) -> Geometry {
-        self.geometry
+        Geometry { size: self.geometry.size.max(self.grown.load(Ordering::Relaxed)), ..self.geometry }
+    }
+
+    /// Takes note that the caller has resized the volume.
+    pub fn grown_to(&self, size: u64) {
+        self.grown.fetch_max(size, Ordering::Relaxed);
     }
 
     /// Writes 32 MiB at most, durably.
@@ -98,7 +107,7 @@ impl VolumeWriter {
     /// `Invalid` for a wrong range; otherwise as [`VolumeClient::execute`].
     pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), Fault> {
         let range = ByteRange::new(offset, data.len() as u64).ok_or(Fault::Invalid(Invalid::PastEnd))?;
-        self.geometry.check(BlockOp::Write, range)?;
+        self.geometry().check(BlockOp::Write, range)?;
         self.change(range, Some(data)).await
     }
 
@@ -107,7 +116,7 @@ impl VolumeWriter {
     /// # Errors
     /// As [`VolumeWriter::write`].
     pub async fn discard(&self, range: ByteRange) -> Result<(), Fault> {
-        self.geometry.check(BlockOp::Discard, range)?;
+        self.geometry().check(BlockOp::Discard, range)?;
         self.change(range, None).await
     }
 

@@ -1,0 +1,132 @@
+//! `spline volume save` and `spline volume load`: volumes to and from files, devices and pipes.
+//!
+//! Called by `volume`. The data passes through this process, by the cluster's client library. Must never know where chunks lie.
+//!
+//! `save` reads an `image` and writes to a `sink`. `load` reads a `source`. `piece` is what they pass on, `diff` is rbd's format.
+
+mod diff;
+mod image;
+mod load;
+mod piece;
+mod save;
+mod sink;
+mod source;
+
+use crate::args::{BlockSizeArg, value};
+use crate::exit::{self, Refused};
+use crate::mds::MdsClient;
+use crate::output::Output;
+use crate::progress::ProgressFlags;
+use spline_client::{ClientConfig, ClusterClient, MetaError};
+use spline_process::config::path;
+use spline_types::{ByteSize, Fault, VolumeName};
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+
+/// In place of a file: standard input or output.
+const STANDARD: &str = "-";
+
+/// Commands that copy the content of a volume.
+#[derive(clap::Subcommand, Debug)]
+pub enum TransferCommand {
+    /// Write a snapshot, or a volume as it is now, to a sparse file, a block device or a pipe. Guests may go on writing
+    #[command(after_help = format!(
+        "Examples:\n  spline volume save vm1@a vm1.img\n  spline volume save vm1@b - --from a | rbd import-diff - pool/vm1\n\n{}",
+        exit::HELP
+    ))]
+    Save(Save),
+    /// Create a volume from a raw image or from a diff of rbd, or apply such a diff to the volume that has its first snapshot
+    #[command(after_help = format!(
+        "Examples:\n  spline volume load debian.raw vm1\n  rbd export-diff --from-snap a pool/vm1@b - | spline volume load - vm1\n\n{}",
+        exit::HELP
+    ))]
+    Load(Load),
+}
+
+/// What to save, and where.
+#[derive(clap::Args, Debug)]
+pub struct Save {
+    /// VOLUME@SNAPSHOT, or a volume
+    source: VolumeName,
+    /// A new file, a block device, or - for standard output
+    #[arg(value_parser = path::parser())]
+    file: PathBuf,
+    /// What to write (default: raw; with --from: rbd-diff)
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Write only what has changed since this older snapshot of the volume
+    #[arg(long, alias = "from-snap", value_name = "SNAPSHOT")]
+    from: Option<String>,
+    /// Replace an existing file once the new one is complete, or write over a block device
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    progress: ProgressFlags,
+}
+
+/// What to load, and where.
+#[derive(clap::Args, Debug)]
+pub struct Load {
+    /// A file, a block device, or - for standard input
+    #[arg(value_parser = path::parser())]
+    file: PathBuf,
+    /// The volume. A new one gets this name when it is complete
+    #[arg(value_parser = value::new_volume)]
+    name: VolumeName,
+    /// What the input is (default: what its first bytes say). Name raw for a disk that a guest has written
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Refuse an image of any other size. Without this, a raw image in a pipe that breaks off looks like a smaller one
+    #[arg(long, value_name = "SIZE")]
+    expect_size: Option<ByteSize>,
+    /// Smallest block that guests of a new volume can address
+    #[arg(long, value_enum, default_value = "512")]
+    block_size: BlockSizeArg,
+    #[command(flatten)]
+    progress: ProgressFlags,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Format {
+    /// The bytes of the disk
+    Raw,
+    /// The format of rbd export-diff and import-diff
+    RbdDiff,
+}
+
+/// Carries out one command.
+///
+/// # Errors
+/// Those of the cluster and of the file; or that it was interrupted.
+pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> anyhow::Result<()> {
+    let config = ClientConfig { mds: mds.addresses().to_vec(), ..ClientConfig::default() };
+    let cluster = Cluster { mds, data: ClusterClient::new(config, &mut Default::default()) };
+    match command {
+        TransferCommand::Save(wanted) => save::run(&cluster, wanted, output).await,
+        TransferCommand::Load(wanted) => load::run(&cluster, wanted, output).await,
+    }
+}
+
+/// The ways to a cluster's metadata and to its data.
+struct Cluster {
+    mds: MdsClient,
+    data: ClusterClient,
+}
+
+/// A part of a name that no other run of a command uses. It is short enough to follow the longest name of a volume.
+fn unique() -> String {
+    format!("{:010x}", RandomState::new().hash_one(std::process::id()) >> 24)
+}
+
+fn snapshot_of(volume: &VolumeName, snapshot: impl std::fmt::Display) -> anyhow::Result<VolumeName> {
+    format!("{volume}@{snapshot}").parse().map_err(anyhow::Error::msg)
+}
+
+fn refusal(error: MetaError) -> anyhow::Error {
+    match error {
+        MetaError::NotFound { message, .. } => Refused::NotFound(message).into(),
+        MetaError::Refused { fault: Fault::Fenced, message, .. } => Refused::InUse(message).into(),
+        error => error.into(),
+    }
+}

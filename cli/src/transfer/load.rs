@@ -1,0 +1,196 @@
+//! `spline volume load`
+//!
+//! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot (`resume`). If the result exists already,
+//! it is only compared (`compare`). `target` writes. Invariant: nothing is overwritten that neither a snapshot nor the input has.
+
+mod compare;
+mod resume;
+mod target;
+
+use super::piece::Piece;
+use super::source::Source;
+use super::{Cluster, Format, Load, snapshot_of, unique};
+use crate::args::BlockSizeArg;
+use crate::args::value::ItsSnapshots;
+use crate::exit::{Refused, if_found};
+use crate::mds::Volume;
+use crate::output::Output;
+use crate::progress::Interrupt;
+use anyhow::{Context, bail, ensure};
+use serde::Serialize;
+use spline_client::SnapshotReader;
+use spline_types::limits::VOLUME_BYTES_MIN;
+use spline_types::{BlockSize, ByteSize, VolumeName};
+use target::Target;
+
+const UNCHANGED: &str = "interrupted, nothing has changed";
+
+/// What the command prints.
+#[derive(Serialize)]
+struct Loaded {
+    volume: Volume,
+    /// The diff's last snapshot.
+    snapshot: Option<String>,
+    format: Format,
+    /// Without zeros, and without what an earlier run has written.
+    written_bytes: u64,
+    existed: bool,
+}
+
+enum Outcome {
+    Existed,
+    Written(ByteSize),
+}
+
+struct Loader<'a> {
+    cluster: &'a Cluster,
+    name: &'a VolumeName,
+    source: Source,
+    interrupt: Interrupt,
+}
+
+pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyhow::Result<()> {
+    let (source, name) = (Source::open(&wanted, output)?, &wanted.name);
+    let [from, to] =
+        [&source.from, &source.to].map(|it| it.as_ref().map(|it| snapshot_of(name, it)).transpose());
+    let (from, to) = (from?, to?);
+    let mut loader = Loader { cluster, name, source, interrupt: Interrupt::catch()? };
+    let exists = cluster.mds.find(name).await?.is_some();
+    let result = to.as_ref().or(from.is_none().then_some(name)).filter(|_| exists);
+    let outcome = if let Some(result) = result
+        && let Some(reader) = if_found(cluster.open(result).await)?
+    {
+        loader.confirm(result, &reader).await?
+    } else if let Some(from) = &from {
+        loader.update(from).await?
+    } else {
+        ensure!(!exists, differs(name));
+        let block_size = match wanted.block_size {
+            BlockSizeArg::B512 => BlockSize::B512,
+            BlockSizeArg::B4096 => BlockSize::B4096,
+        };
+        loader.create(block_size).await?
+    };
+    let (format, image_bytes) = (loader.source.format, loader.source.size());
+    // Clears the line of its progress.
+    drop(loader);
+    let (volume, shown) = (cluster.mds.get(name).await?, to.as_ref().unwrap_or(name));
+    let (written_bytes, existed, line) = match outcome {
+        Outcome::Existed => (0, true, format!("{shown} has this content already")),
+        Outcome::Written(bytes) => {
+            (bytes.0, false, format!("loaded {shown}: {}, {bytes} written", ByteSize(volume.size_bytes)))
+        }
+    };
+    if !existed && volume.size_bytes > image_bytes {
+        output.warn(&format!(
+            "the volume is larger than the image, and ends with zeros: image={image_bytes} volume={}",
+            volume.size_bytes
+        ));
+    }
+    let snapshot = to.as_ref().map(ToString::to_string);
+    output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)
+}
+
+impl Loader<'_> {
+    /// Checks that what has the name of the result also has its content.
+    async fn confirm(&mut self, name: &VolumeName, reader: &SnapshotReader) -> anyhow::Result<Outcome> {
+        let agrees = self.interrupt.or(compare::agrees(reader, &mut self.source)).await;
+        reader.close().await;
+        ensure!(agrees.context(UNCHANGED)??, differs(name));
+        Ok(Outcome::Existed)
+    }
+
+    /// Makes a volume of a whole image.
+    async fn create(&mut self, block_size: BlockSize) -> anyhow::Result<Outcome> {
+        let mds = &self.cluster.mds;
+        let provisional: VolumeName = format!("loading-{}", unique()).parse().map_err(anyhow::Error::msg)?;
+        mds.create_provisional(&provisional, volume_size(self.source.size(), block_size), block_size).await?;
+        let done = async {
+            let mut target = Target::open(self.cluster, &provisional).await?.empty();
+            let filled = self.fill(&mut target, Vec::new()).await;
+            let closed = target.close().await;
+            let written = filled.and(closed).context("no volume was created")?;
+            mds.rename(&provisional, self.name, false).await.map(|_| Outcome::Written(written))
+        }
+        .await;
+        if done.is_err() {
+            // If this fails too, the metadata server does it after a lease.
+            let _ = mds.delete(&provisional, true, Some(ItsSnapshots::Delete)).await;
+        }
+        done
+    }
+
+    /// Applies a diff.
+    async fn update(&mut self, from: &VolumeName) -> anyhow::Result<Outcome> {
+        let Some(base) = if_found(self.cluster.open(from).await)? else {
+            bail!(Refused::NotFound(format!(
+                "the diff begins at a snapshot that does not exist, load the diffs before it first: snapshot={from}"
+            )));
+        };
+        self.interrupt.or(target::until_free(self.cluster, self.name)).await.context(UNCHANGED)??;
+        let mut target = Target::open(self.cluster, self.name).await?;
+        let done = self.apply(&mut target, from, &base).await;
+        let closed = target.close().await;
+        base.close().await;
+        let (existed, written) = (done?, closed?);
+        Ok(if existed { Outcome::Existed } else { Outcome::Written(written) })
+    }
+
+    /// Returns whether there was nothing to do. The target's session keeps others out from the check to the last snapshot.
+    async fn apply(
+        &mut self,
+        target: &mut Target<'_>,
+        from: &VolumeName,
+        base: &SnapshotReader,
+    ) -> anyhow::Result<bool> {
+        let now = self.cluster.open(self.name).await?;
+        // Volumes do not shrink.
+        self.source.pad_to(base.geometry().size);
+        let missing = self.interrupt.or(resume::catch_up(base, &now, &mut self.source)).await;
+        now.close().await;
+        let Some(missing) = missing.context(UNCHANGED)?? else {
+            bail!(Refused::Differs(format!(
+                "the volume has changed since the diff's first snapshot; to give those changes up, run `spline snapshot rollback {from}`"
+            )));
+        };
+        self.fill(target, missing).await.with_context(|| {
+            format!("the volume may have a part of the diff; load it again, or run `spline snapshot rollback {from}`")
+        })?;
+        Ok(target.is_untouched())
+    }
+
+    /// Writes these pieces and the rest of the source, and cuts the last snapshot.
+    async fn fill(&mut self, target: &mut Target<'_>, first: Vec<Piece>) -> anyhow::Result<()> {
+        let source = &mut self.source;
+        let written = self.interrupt.or(async {
+            for piece in first {
+                target.write(piece, source.size()).await?;
+            }
+            while let Some(piece) = source.next().await? {
+                target.write(piece, source.size()).await?;
+            }
+            target.finish(source.size()).await
+        });
+        written.await.context("interrupted")??;
+        match &self.source.to {
+            Some(to) => target.cut(to).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// The smallest volume that holds an image.
+fn volume_size(image_bytes: u64, block_size: BlockSize) -> ByteSize {
+    ByteSize(
+        image_bytes
+            .max(VOLUME_BYTES_MIN)
+            .checked_next_multiple_of(block_size.bytes().into())
+            .unwrap_or(u64::MAX),
+    )
+}
+
+fn differs(name: &VolumeName) -> Refused {
+    Refused::Differs(format!(
+        "{name} exists, and is not what this would make; rename or delete it, or load into a new volume"
+    ))
+}

@@ -1,0 +1,56 @@
+//! Whether a snapshot is what loading a source would make. Changes nothing.
+
+use super::volume_size;
+use crate::transfer::Format;
+use crate::transfer::image::Image;
+use crate::transfer::piece::Piece;
+use crate::transfer::source::Source;
+use futures_util::TryStreamExt;
+use spline_client::SnapshotReader;
+
+/// Compares size and content. Of a diff with a first snapshot, only what its records name. Where records overlap, a difference may be missed.
+pub(super) async fn agrees(reader: &SnapshotReader, source: &mut Source) -> anyhow::Result<bool> {
+    let (image, is_whole) = (Image::of(reader).await?, source.from.is_none());
+    // A byte that differs, unless a later record covers it.
+    let (mut suspect, mut reached) = (None, 0);
+    while let Some(piece) = source.next().await? {
+        suspect = suspect.filter(|offset| !piece.range.contains(offset));
+        if suspect.is_none() {
+            suspect = first_difference(&image, &piece).await?;
+        }
+        if suspect.is_none() && is_whole {
+            suspect = first_difference(&image, &Piece::zeros(reached..piece.range.start)).await?;
+        }
+        if suspect.is_some() && source.format == Format::Raw {
+            return Ok(false);
+        }
+        reached = reached.max(piece.range.end);
+    }
+    let size = volume_size(source.size(), reader.geometry().block_size).0;
+    Ok(match is_whole {
+        _ if suspect.is_some() => false,
+        true => {
+            size == image.size() && first_difference(&image, &Piece::zeros(reached..size)).await?.is_none()
+        }
+        false => size <= image.size(),
+    })
+}
+
+/// The offset of the first byte of a piece that the image does not have.
+pub(super) async fn first_difference(image: &Image<'_>, piece: &Piece) -> anyhow::Result<Option<u64>> {
+    let within = |found: Piece| {
+        let (has, wanted) = (found.part(&found.range), piece.part(&found.range));
+        let at = if has == wanted { None } else { has.iter().zip(&wanted).position(|(a, b)| a != b) };
+        at.map(|at| found.range.start + at as u64)
+    };
+    if piece.data.is_some() {
+        return image.read(piece.range.clone()).await.map(within);
+    }
+    let mut parts = image.read_beside(None, image.filled.within(piece.range.clone()));
+    while let Some((found, _)) = parts.try_next().await? {
+        if let Some(offset) = within(found) {
+            return Ok(Some(offset));
+        }
+    }
+    Ok(None)
+}

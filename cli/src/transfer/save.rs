@@ -1,0 +1,132 @@
+//! `spline volume save`
+//!
+//! Reads only the eighths that may have changed, and passes on only the blocks that have. Must not know what kind of file takes them.
+
+use super::diff::Header;
+use super::image::Image;
+use super::piece::length;
+use super::sink::{Kind, Sink};
+use super::{Cluster, Format, Save, snapshot_of};
+use crate::output::{Output, WrongUsage};
+use crate::progress::{Interrupt, Progress, Unit};
+use crate::snapshot::{sibling, volume_of};
+use anyhow::{Context, bail, ensure};
+use futures_util::TryStreamExt;
+use serde::Serialize;
+use spline_client::SnapshotReader;
+use spline_types::ByteSize;
+use spline_types::limits::CHUNK_BLOCK_BYTES;
+use std::io::Write;
+use std::path::Path;
+
+/// Eighths that are written at once. Two such batches are in memory, and for a diff a third.
+const BATCH_EIGHTHS: usize = 16;
+
+/// What the command prints.
+#[derive(Serialize)]
+struct Saved {
+    source: String,
+    path: String,
+    format: Format,
+    size_bytes: u64,
+    /// Without zeros, and without what has not changed.
+    data_bytes: u64,
+}
+
+pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyhow::Result<()> {
+    let Save { source, file, .. } = &wanted;
+    let from = wanted.from.as_deref().map(|from| sibling(source, from)).transpose()?;
+    let format = match (wanted.format, &from) {
+        (Some(Format::Raw), Some(_)) => {
+            bail!(WrongUsage("a raw image is always whole, leave out --from or --format".into()))
+        }
+        (_, Some(_)) => Format::RbdDiff,
+        (format, None) => format.unwrap_or(Format::Raw),
+    };
+    // Before signals are caught: opening a named pipe waits for its reader.
+    let (sink, partial) = Sink::open(file, format, wanted.overwrite)?;
+    let (mut interrupt, kind) = (Interrupt::catch()?, sink.kind);
+    let older = match &from {
+        Some(from) => Some(cluster.open(&snapshot_of(&volume_of(source), from)?).await?),
+        None => None,
+    };
+    let newer = cluster.open(source).await?;
+    ensure!(
+        older.as_ref().is_none_or(|older| older.volume() == newer.volume() && older.era() < newer.era()),
+        WrongUsage(format!(
+            "--from must be older than {source}, see `spline snapshot ls {}`",
+            volume_of(source)
+        ))
+    );
+    let header = Header { from, to: source.snapshot().map(|(_, name)| name), size: newer.geometry().size };
+    let progress = Progress::new(format!("saving {source}"), Unit::Bytes, wanted.progress, output);
+    let copied = interrupt.or(copy(&newer, older.as_ref(), header, sink, file, progress)).await;
+    for reader in older.iter().chain([&newer]) {
+        reader.close().await;
+    }
+    let data_bytes = copied.context(match kind {
+        Kind::File => "interrupted, no file was written",
+        Kind::Device | Kind::Stream => "interrupted, the image is incomplete",
+    })??;
+    partial.map_or(Ok(()), |partial| partial.publish())?;
+    let (path, size_bytes) = (file.display().to_string(), newer.geometry().size);
+    let line =
+        format!("saved {source} to {path}: {} with {} of data", ByteSize(size_bytes), ByteSize(data_bytes));
+    let saved = Saved { source: source.to_string(), path, format, size_bytes, data_bytes };
+    match kind {
+        // The stream may be standard output, also under another name.
+        Kind::Stream => Ok(writeln!(
+            std::io::stderr(),
+            "{}",
+            if output.json { serde_json::to_string(&saved)? } else { line }
+        )?),
+        Kind::File | Kind::Device => output.print(&saved, |_| line),
+    }
+}
+
+/// Returns the bytes of data.
+async fn copy(
+    newer: &SnapshotReader,
+    older: Option<&SnapshotReader>,
+    header: Header,
+    mut sink: Sink,
+    path: &Path,
+    mut progress: Progress,
+) -> anyhow::Result<u64> {
+    let older = match older {
+        Some(older) => Some(Image::of(older).await?),
+        None => None,
+    };
+    let newer = Image::of(newer).await?;
+    let changed = newer.changed_since(older.as_ref()).await?;
+    let total = changed.within(0..header.size).map(|part| length(&part)).sum();
+    let (mut parts, mut done, mut data_bytes) = (changed.within(0..header.size), 0, 0);
+    let (first, mut batch) = (header.clone(), Vec::new());
+    sink = writing(path, move || sink.begin(&first).map(|()| sink)).await?;
+    // One batch is written while the next is read to its end. A read that waited for a slow pipe would run into its time limit.
+    loop {
+        progress.show(done, Some(total));
+        let read =
+            newer.read_beside(older.as_ref(), parts.by_ref().take(BATCH_EIGHTHS)).try_collect::<Vec<_>>();
+        let written =
+            writing(path, move || Ok(batch.iter().try_for_each(|piece| sink.write(piece)).map(|()| sink)?));
+        let pairs;
+        (sink, pairs) = tokio::try_join!(written, read)?;
+        if pairs.is_empty() {
+            return writing(path, move || Ok(sink.end(&header)?)).await.map(|()| data_bytes);
+        }
+        batch = pairs.iter().flat_map(|(now, before)| now.runs(CHUNK_BLOCK_BYTES, Some(before))).collect();
+        done += pairs.iter().map(|(now, _)| length(&now.range)).sum::<u64>();
+        data_bytes += batch.iter().flat_map(|piece| &piece.data).map(|data| data.len() as u64).sum::<u64>();
+    }
+}
+
+/// Writes on another thread, so that leases are renewed and Ctrl-C works while a pipe is full.
+async fn writing<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await?
+        .with_context(|| format!("can not write: path={}", path.display()))
+}

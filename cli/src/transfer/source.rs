@@ -1,0 +1,240 @@
+//! What is loaded: a raw image or a diff, from a file, a block device or a stream. A thread reads ahead.
+//!
+//! Called by `load`. Must not know the cluster.
+
+use super::diff::{self, Parser};
+use super::piece::{PIECE_BYTES, Piece, ZEROS};
+use super::{Format, Load, STANDARD};
+use crate::exit::Refused;
+use crate::output::{Output, WrongUsage};
+use crate::progress::{Progress, Unit};
+use crate::shell::quoted;
+use anyhow::{Context, bail, ensure};
+use rustix::io::Errno;
+use spline_types::{ByteSize, SnapshotName};
+use std::fs::File;
+use std::io::{self, BufReader, Chain, Cursor, ErrorKind, IsTerminal, Read, Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Pieces that are read ahead. A volume that is loaded from a pipe grows by up to so many at once.
+const AHEAD_PIECES: usize = 32;
+/// Bytes at the start by which formats are told apart.
+const HEAD_BYTES: u64 = 512;
+/// Time after which progress is shown although no piece has come, because the input is slow or has zeros.
+const QUIET: Duration = Duration::from_millis(500);
+/// Images that qemu-img converts: its name of the format, and the bytes at an offset.
+const IMAGES: [(&str, usize, &[u8]); 7] = [
+    ("qcow2", 0, b"QFI\xfb"),
+    ("qed", 0, b"QED\0"),
+    ("vmdk", 0, b"KDMV"),
+    ("vmdk", 0, b"# Disk DescriptorFile"),
+    ("vhdx", 0, b"vhdxfile"),
+    ("vpc", 0, b"conectix"),
+    ("vdi", 64, b"\x7f\x10\xda\xbe"),
+];
+/// Programs that pack files, and the first bytes of these.
+const PACKERS: [(&str, &[u8]); 5] = [
+    ("gzip", b"\x1f\x8b\x08"),
+    ("xz", b"\xfd7zXZ\0"),
+    ("zstd", b"\x28\xb5\x2f\xfd"),
+    ("bzip2", b"BZh"),
+    ("lz4", b"\x04\x22\x4d\x18"),
+];
+
+/// The first bytes, and the file from which they were read.
+type Input = Chain<Cursor<Vec<u8>>, File>;
+
+/// An open input.
+pub(super) struct Source {
+    pub(super) format: Format,
+    /// `None`: the image is whole, and has zeros where no piece lies.
+    pub(super) from: Option<SnapshotName>,
+    pub(super) to: Option<SnapshotName>,
+    size: Option<u64>,
+    pieces: mpsc::Receiver<anyhow::Result<Option<Piece>>>,
+    has_ended: bool,
+    /// Follows the last piece of the input.
+    padding: Option<Piece>,
+    /// Bytes of the input that were read or skipped, and how many it has.
+    position: Arc<AtomicU64>,
+    length: Option<u64>,
+    progress: Progress,
+}
+
+impl Source {
+    /// Blocks until the format and the header are known.
+    pub(super) fn open(wanted: &Load, output: Output) -> anyhow::Result<Self> {
+        let (input, length) =
+            open(&wanted.file).with_context(|| format!("can not read: path={}", wanted.file.display()))?;
+        let format =
+            wanted.format.map_or_else(|| recognise(input.get_ref().0.get_ref(), &wanted.file), Ok)?;
+        let (position, expected) = (Arc::<AtomicU64>::default(), wanted.expect_size);
+        let (sender, pieces) = mpsc::channel(AHEAD_PIECES);
+        let shared = Arc::clone(&position);
+        let (from, to, size) = match (format, length) {
+            (Format::RbdDiff, _) => {
+                let (mut parser, header) = Parser::new(BufReader::new(input))?;
+                feed(sender, move || parser.piece().inspect(|_| shared.store(parser.position(), Relaxed)))?;
+                (header.from, header.to, Some(header.size))
+            }
+            (Format::Raw, Some(length)) => {
+                feed(sender, move || next_of_file(input.get_ref().1, length, &shared))?;
+                (None, None, Some(length))
+            }
+            (Format::Raw, None) => {
+                let mut input = input;
+                feed(sender, move || next_of_stream(&mut input, expected, &shared))?;
+                (None, None, expected.map(|size| size.0))
+            }
+        };
+        size.map_or(Ok(()), |size| check_size(size, expected))?;
+        let length = if format == Format::Raw { size } else { length };
+        let progress =
+            Progress::new(format!("loading {}", wanted.name), Unit::Bytes, wanted.progress, output);
+        Ok(Self {
+            format,
+            from,
+            to,
+            size,
+            pieces,
+            has_ended: false,
+            padding: None,
+            position,
+            length,
+            progress,
+        })
+    }
+
+    /// The image's size. Of a raw stream: as far as it is known, which includes all pieces so far.
+    pub(super) fn size(&self) -> u64 {
+        self.size.unwrap_or_else(|| self.position.load(Relaxed))
+    }
+
+    /// Lets zeros follow an image that is smaller than `size`.
+    pub(super) fn pad_to(&mut self, size: u64) {
+        self.padding = (self.size() < size).then(|| Piece::zeros(self.size()..size));
+    }
+
+    /// The next piece; `None` once the input has ended as it should.
+    pub(super) async fn next(&mut self) -> anyhow::Result<Option<Piece>> {
+        while !self.has_ended {
+            self.progress.show(self.position.load(Relaxed), self.length);
+            if let Ok(received) = tokio::time::timeout(QUIET, self.pieces.recv()).await {
+                match received.context("the input is not read any more")?? {
+                    None => self.has_ended = true,
+                    piece => return Ok(piece),
+                }
+            }
+        }
+        Ok(self.padding.take())
+    }
+}
+
+/// Returns the input, and its length unless it is a stream.
+fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
+    let opened = if path == STANDARD {
+        io::stdin().as_fd().try_clone_to_owned().map(File::from)
+    } else {
+        File::open(path)
+    };
+    let mut file = match opened {
+        Err(error) if error.kind() == ErrorKind::NotFound => bail!(Refused::NotFound("no such file".into())),
+        opened => opened?,
+    };
+    ensure!(!file.is_terminal(), WrongUsage("this is a terminal, name a file or use a pipe".into()));
+    let (kind, mut length, mut head) = (file.metadata()?.file_type(), None, Vec::new());
+    if (kind.is_file() || kind.is_block_device()) && file.stream_position()? == 0 {
+        length = Some(file.seek(SeekFrom::End(0))?);
+        file.rewind()?;
+    }
+    (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
+    ensure!(!head.is_empty(), "it is empty, check the command that has made it");
+    Ok((Cursor::new(head).chain(file), length))
+}
+
+/// Refuses what no guest could use as its disk.
+fn recognise(head: &[u8], path: &Path) -> anyhow::Result<Format> {
+    let has = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
+    let file = if path == STANDARD { "FILE".into() } else { quoted(&path.to_string_lossy()) };
+    let remedy = if let Some((name, ..)) = IMAGES.iter().find(|(_, offset, magic)| has(*offset, magic)) {
+        format!("this is a {name} image, convert it first: qemu-img convert -f {name} -O raw {file} disk.raw")
+    } else if let Some((name, _)) = PACKERS.iter().find(|(_, magic)| has(0, magic)) {
+        format!("this is packed, unpack it on the way: {name} -dc {file} | spline volume load - VOLUME")
+    } else if has(0, b"rbd image v") {
+        "this is from rbd export --export-format 2; leave that flag out, or use rbd export-diff for each snapshot".into()
+    } else {
+        return Ok(if has(0, diff::MAGIC) { Format::RbdDiff } else { Format::Raw });
+    };
+    bail!("{remedy} (--format raw loads it as it is)")
+}
+
+fn check_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {
+    match expected {
+        Some(ByteSize(expected)) if size != expected => {
+            bail!("the image has another size than --expect-size says: bytes={size} expected={expected}")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Starts a thread that sends what `next` returns, up to the end or an error.
+fn feed(
+    sender: mpsc::Sender<anyhow::Result<Option<Piece>>>,
+    mut next: impl FnMut() -> anyhow::Result<Option<Piece>> + Send + 'static,
+) -> io::Result<()> {
+    let work = move || loop {
+        let piece = next();
+        let is_last = !matches!(piece, Ok(Some(_)));
+        if sender.blocking_send(piece).is_err() || is_last {
+            return;
+        }
+    };
+    std::thread::Builder::new().name("input".into()).spawn(work).map(drop)
+}
+
+/// The next piece with data. Holes are not read.
+fn next_of_file(file: &File, length: u64, position: &AtomicU64) -> anyhow::Result<Option<Piece>> {
+    while position.load(Relaxed) < length {
+        let at = position.load(Relaxed);
+        let offset = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(at)) {
+            Ok(data) => (data - data % PIECE_BYTES).clamp(at, length),
+            // Only a hole is left. Reading its last byte shows that the file has not shrunk.
+            Err(Errno::NXIO) => length - 1,
+            // Devices know no holes.
+            Err(_) => at,
+        };
+        let mut data = vec![0; PIECE_BYTES.min(length - offset) as usize];
+        file.read_exact_at(&mut data, offset)
+            .with_context(|| format!("can not read the image: offset={offset}"))?;
+        position.store(offset + data.len() as u64, Relaxed);
+        if !ZEROS.starts_with(&data) {
+            return Ok(Some(Piece::data(offset, data.into())));
+        }
+    }
+    Ok(None)
+}
+
+/// The next piece with data.
+fn next_of_stream(
+    input: &mut Input,
+    expected: Option<ByteSize>,
+    position: &AtomicU64,
+) -> anyhow::Result<Option<Piece>> {
+    loop {
+        let mut data = Vec::with_capacity(PIECE_BYTES as usize);
+        let bytes = input.take(PIECE_BYTES).read_to_end(&mut data).context("can not read the image")? as u64;
+        let offset = position.fetch_add(bytes, Relaxed);
+        if bytes == 0 || expected.is_some_and(|size| offset + bytes > size.0) {
+            return check_size(offset + bytes, expected).map(|()| None);
+        }
+        if !ZEROS.starts_with(&data) {
+            return Ok(Some(Piece::data(offset, data.into())));
+        }
+    }
+}
