@@ -21,6 +21,8 @@ mod shelf;
 mod store;
 mod survey;
 mod sweep;
+#[cfg(test)]
+mod tests;
 mod upload;
 mod verify;
 

@@ -1,0 +1,77 @@
+//! Objects that are lost or rot.
+
+use super::simulated::{FOLDER, World, sweep};
+use super::volume::{Volume, family};
+use crate::{Error, Progress, Store, Verified};
+
+async fn verify(store: &Store, percent: u32) -> Verified {
+    store.verify(&family(), None, percent, &Progress::default()).await.unwrap()
+}
+
+/// A second call undoes it.
+fn rot(world: &World, key: &str) {
+    let mut state = world.state();
+    let (bytes, _) = state.objects.get_mut(key).unwrap();
+    *bytes = [&bytes[..1], &[bytes[1] ^ 1], &bytes[2..]].concat().into();
+}
+
+#[tokio::test]
+async fn damage_is_found_and_not_inherited() {
+    for (folder, is_lost) in [("d/", false), ("d/", true), ("s/", false), ("s/", true)] {
+        let (world, mut volume) = (World::default(), Volume::new(2 << 30));
+        let (store, first, second) = (world.store(), volume.cut(&[(0, 1), (1, 2)]), volume.cut(&[(512, 3)]));
+        first.save(&store).await;
+        second.save(&store).await;
+        let key = &world.keys(folder)[0];
+        if is_lost {
+            world.state().objects.remove(key);
+            assert_eq!(
+                sweep(&store).await.ok().map(|swept| swept.damaged_objects),
+                (folder == "d/").then_some(1)
+            );
+        } else {
+            rot(&world, key);
+            assert_eq!(verify(&store, 100).await.hurt, [first.id(), second.id()]);
+        }
+        assert!(matches!(second.restore(&store).await, Err(Error::Damaged(text)) if text.contains(key)));
+        assert_eq!(volume.cut(&[]).save(&store).await.base, Some(second.id()));
+        let damage: Vec<_> =
+            store.list_all().await.unwrap().iter().map(|listed| listed.damaged_objects).collect();
+        assert_eq!(damage, [1, 1, 0]);
+        store.delete(&first.backup()).await.unwrap();
+        store.delete(&second.backup()).await.unwrap();
+        assert_eq!(sweep(&store).await.unwrap().damaged_objects, 0);
+        assert_eq!((world.keys("x/").len(), world.keys("d/").len()), (2, 3));
+    }
+}
+
+#[tokio::test]
+async fn a_part_is_verified_and_what_was_put_back_counts_again() {
+    let world = World::default();
+    let store = world.store();
+    Volume::new(1 << 30).cut(&[(0, 1), (1, 2), (2, 3), (3, 4)]).save(&store).await;
+    assert_eq!((verify(&store, 1).await.objects, verify(&store, 50).await.objects), (1, 2));
+    rot(&world, &world.keys("d/")[0]);
+    assert_eq!((verify(&store, 100).await.damaged_objects, verify(&store, 0).await.damaged_objects), (1, 1));
+    rot(&world, &world.keys("d/")[0]);
+    assert_eq!(verify(&store, 0).await.damaged_objects, 0);
+    assert!(world.keys("x/").is_empty());
+}
+
+#[tokio::test]
+async fn nothing_is_swept_while_it_is_unknown_what_is_needed() {
+    let (world, mut volume) = (World::default(), Volume::new(1 << 30));
+    let (store, first, second) = (world.store(), volume.cut(&[(0, 1)]), volume.cut(&[]));
+    first.save(&store).await;
+    second.save(&store).await;
+    store.delete(&first.backup()).await.unwrap();
+    let manifest = &world.keys("b/")[1];
+    rot(&world, manifest);
+    assert!(matches!(sweep(&store).await, Err(Error::Damaged(_))));
+    assert_eq!(store.list_all().await.unwrap()[0].info, None);
+    assert_eq!(volume.cut(&[]).save(&store).await.base, None);
+    rot(&world, manifest);
+    second.restore(&store).await.unwrap();
+    store.put(&format!("{FOLDER}b/future"), &"?".into()).await.unwrap();
+    assert!(matches!(sweep(&store).await, Err(Error::Refused(text)) if text.contains("b/future")));
+}

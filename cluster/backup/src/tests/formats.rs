@@ -1,0 +1,92 @@
+//! Golden keys and bytes. Backups outlive builds: add to these, and never change them.
+
+use super::volume::Volume;
+use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment, Unreadable, sha256};
+use crate::key::{Key, Object, Writer};
+use crate::{BackupId, Source};
+use spline_types::{Era, SegmentIndex};
+
+const WRITER: Writer = Writer { id: BackupId::new(0xab), attempt: 0x1_0000_0002 };
+const SEGMENT: SegmentIndex = SegmentIndex::new(1);
+const LIST: Object = Object::List(WRITER, SEGMENT);
+const MANIFEST: Object = Object::Manifest(WRITER, Era::new(7));
+const LIST_1: &str = "\
+    53504c42010000000900ab00000000000000020000000100000004000000ba7816bf8f01cfea414140de5dae2223b003\
+    61a396177a9cb410ff61f20015ad552ea5bb71968c79e621626e8a55494d403098f70f5f7be3d7b0a9c2b34c1636";
+const MANIFEST_1: &str = "\
+    53504c42010000000000008000000000000200000700000000000000540000007b22766f6c756d655f6e616d65223a22\
+    766d31222c22736e617073686f745f6e616d65223a2261222c2263726561746564223a352c227363686564756c656422\
+    3a747275652c226f776e5f6279746573223a347d01000000ab0000000000000002000000010000000400000000000000\
+    000200000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000\
+    00000000000000000000000000000000252baac06057a8000a427208dbc076ccd07a1088bd50ac451a8ce9c6df934b5e";
+
+fn bytes(hex: &str) -> Vec<u8> {
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+}
+
+#[test]
+fn keys_are_golden() {
+    for (key, text) in [
+        (Key::Object(Object::Data(WRITER, SEGMENT, 9)), "d/00000000000000ab/100000002-1-9"),
+        (Key::Object(LIST), "s/00000000000000ab/100000002-1"),
+        (Key::Object(MANIFEST), "b/00000000000000ab-100000002-7"),
+        (Key::Deleted(WRITER.id), "x/00000000000000ab"),
+        (Key::Damaged(LIST), "x/s-00000000000000ab-100000002-1"),
+        (Key::Pin(BackupId::new(1), WRITER.user()), "p/0000000000000001-backup-00000000000000ab-100000002"),
+    ] {
+        assert_eq!((key.to_string(), Key::parse(text)), (text.into(), Some(key)));
+    }
+    assert_eq!(["x/ab", "s/00000000000000ab/1-01", "b/"].map(Key::parse), [None, None, None]);
+}
+
+#[test]
+fn version_1_is_golden() {
+    let entry = Entry { writer: WRITER, length: 4, hash: sha256(&[b"abc"]) };
+    assert_eq!(format::pack(&format::trim("abc\0\0".into())), "\0abc");
+    assert_eq!(format::unpack(b"\0abc", &entry).unwrap(), "abc");
+    assert_eq!(
+        format::unpack(&bytes("0128b52ffd2003190000616263"), &Entry { length: 13, ..entry }).unwrap(),
+        "abc"
+    );
+    let list = List::from([(9, entry)]);
+    assert_eq!(format::encode_list(LIST, &list), bytes(LIST_1));
+    assert_eq!(format::decode_list(LIST, &bytes(LIST_1)), Ok(list));
+    let mut stored = Eighths::NONE;
+    stored.add(9);
+    let manifest = Manifest {
+        geometry: Volume::new(2 << 30).geometry(),
+        era: Era::new(7),
+        label: Label {
+            volume_name: "vm1".into(),
+            snapshot_name: "a".into(),
+            created: 5,
+            scheduled: true,
+            own_bytes: 4,
+        },
+        segments: [(SEGMENT, Segment { writer: WRITER, stored_bytes: 4, stored })].into(),
+    };
+    assert_eq!(format::encode_manifest(MANIFEST, &manifest), bytes(MANIFEST_1));
+    assert_eq!(format::decode_manifest(MANIFEST, &bytes(MANIFEST_1)), Ok(manifest));
+}
+
+#[test]
+fn any_change_is_damage_but_a_newer_version_is_not() {
+    let golden = bytes(MANIFEST_1);
+    for at in 0..golden.len() {
+        let mut changed = golden.clone();
+        changed[at] ^= 0x80;
+        assert_eq!(format::decode_manifest(MANIFEST, &changed), Err(Unreadable::Damaged));
+        assert_eq!(format::decode_manifest(MANIFEST, &golden[..at]), Err(Unreadable::Damaged));
+        // With a checksum that fits, the parser meets the nonsense.
+        changed.truncate(golden.len() - 32);
+        changed.extend(sha256(&[MANIFEST.to_string().as_bytes(), &changed]));
+        assert_eq!(
+            matches!(format::decode_manifest(MANIFEST, &changed), Err(Unreadable::Newer(_))),
+            (4..8).contains(&at)
+        );
+    }
+    assert_eq!(
+        format::decode_list(Object::List(WRITER, SegmentIndex::new(2)), &bytes(LIST_1)),
+        Err(Unreadable::Damaged)
+    );
+}
