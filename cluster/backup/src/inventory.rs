@@ -6,6 +6,7 @@ use crate::format::Entry;
 use crate::key::Object;
 use crate::shelf::Shelf;
 use crate::store::{PARALLEL, each};
+use crate::survey::Survey;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,11 +59,15 @@ impl Inventory {
     }
 }
 
-/// Marks those of the unreadable objects that a backup still needs, and returns them. The others were deleted and swept meanwhile.
-pub(crate) async fn mark_damage(shelf: &Shelf, mut objects: BTreeSet<Object>) -> Result<BTreeSet<Object>> {
+/// Marks those of the unreadable objects that one of `backups` still needs, and returns them. The others were deleted and swept meanwhile.
+pub(crate) async fn mark_damage(
+    shelf: &Shelf,
+    mut objects: BTreeSet<Object>,
+    backups: fn(&Survey) -> Vec<Object>,
+) -> Result<BTreeSet<Object>> {
     if !objects.is_empty() {
         let survey = shelf.survey().await?;
-        let needed = Inventory::take(shelf, survey.counted()).await?;
+        let needed = Inventory::take(shelf, backups(&survey)).await?;
         objects.retain(|object| needed.names(object));
         each(objects.difference(&survey.damaged).copied().collect(), |object| shelf.mark_damaged(object))
             .await?;

@@ -64,7 +64,16 @@ impl Shelf {
     /// Pins a backup, and returns its manifest if it was not deleted before. The pin stays in any case.
     pub(crate) async fn pin(&self, id: BackupId, user: &str) -> Result<Manifest> {
         self.mark(Key::Pin(id, user.into())).await?;
-        self.manifest(self.usable(id).await?).await
+        self.open(id).await
+    }
+
+    /// The manifest, if the backup is finished and not deleted.
+    pub(crate) async fn open(&self, id: BackupId) -> Result<Manifest> {
+        match self.manifest(self.usable(id).await?).await {
+            // Unless it was deleted and swept meanwhile.
+            Err(damage @ Error::Damaged(_)) => self.usable(id).await.and(Err(damage)),
+            other => other,
+        }
     }
 
     /// The manifest's key, if the backup is finished and not deleted.

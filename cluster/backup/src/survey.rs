@@ -57,16 +57,20 @@ impl Survey {
         self.manifests.keys().filter(|id| !self.is_dead(**id)).filter_map(|id| self.manifest(*id)).collect()
     }
 
+    /// Those of [`Self::counted`] that are not deleted. The others may lack objects without any damage: a pin that is going to be
+    /// refused makes a backup count that is half swept.
+    pub(crate) fn kept(&self) -> Vec<Object> {
+        self.counted().into_iter().filter(|key| !self.deleted.contains(&key.writer().id)).collect()
+    }
+
     /// The backups that one of snapshot `era` may build on, the best first. A newer one will not do: a snapshot does not know what changed
     /// after it.
     pub(crate) fn bases(&self, era: Era) -> Vec<BackupId> {
         let fits = |manifest| match manifest {
-            Object::Manifest(writer, of) if of <= era && !self.deleted.contains(&writer.id) => {
-                Some((of, writer.id))
-            }
+            Object::Manifest(writer, of) if of <= era => Some((of, writer.id)),
             _ => None,
         };
-        let by_era: BTreeSet<_> = self.counted().into_iter().filter_map(fits).collect();
+        let by_era: BTreeSet<_> = self.kept().into_iter().filter_map(fits).collect();
         by_era.into_iter().rev().map(|(_, id)| id).collect()
     }
 }

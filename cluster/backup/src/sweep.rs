@@ -4,7 +4,7 @@
 
 use crate::error::if_intact;
 use crate::inventory::{Inventory, mark_damage};
-use crate::key::{Key, Object};
+use crate::key::{Key, Object, Writer};
 use crate::shelf::Shelf;
 use crate::store::{Item, each};
 use crate::survey::Survey;
@@ -47,6 +47,8 @@ impl Store {
         let superseded = counted.filter(|key| !needed.names(key)).copied().collect();
         let superseded = Inventory::take(shelf, superseded).await?;
         let items = self.items(&shelf.path("")).await?;
+        let now = SystemTime::now();
+        each(abandoned(&survey, &items, running, now), |id| shelf.mark(Key::Deleted(id))).await?;
         let mut damaged = find_damage(shelf, &needed, &items).await?;
         if let Some(key) = needed.unreadable.intersection(&damaged).next() {
             return Err(Error::Damaged(format!(
@@ -60,14 +62,13 @@ impl Store {
             || !superseded.unreadable.is_empty() && has_died(shelf, &superseded).await?
         {
             return Err(Error::Unavailable(format!(
-                "another sweep came in between, try again: store={}",
-                self.name
+                "a deleted backup lacks a list, so nothing is swept; try again, or remove the pin that `spline backup ls` shows for it: store={} folder={}",
+                self.name,
+                shelf.path("")
             )));
         }
         damaged.extend(survey.damaged.iter().filter(|object| needed.names(object)));
 
-        let now = SystemTime::now();
-        each(abandoned(&survey, &items, running, now), |id| shelf.mark(Key::Deleted(id))).await?;
         let rubbish = rubbish(&survey, items, |object| needed.names(object) || superseded.names(object), now);
         let removed_bytes = rubbish.iter().map(|item| item.length).sum();
         let swept = Swept {
@@ -108,7 +109,8 @@ async fn find_damage(shelf: &Shelf, needed: &Inventory, items: &[Item]) -> Resul
         Ok(if_intact(shelf.data(key, entry).await)?.is_none().then_some(key))
     })
     .await?;
-    mark_damage(shelf, bad.into_iter().flatten().chain(needed.unreadable.clone()).collect()).await
+    mark_damage(shelf, bad.into_iter().flatten().chain(needed.unreadable.clone()).collect(), Survey::kept)
+        .await
 }
 
 fn is_old(item: &Item, now: SystemTime) -> bool {
@@ -119,7 +121,7 @@ fn is_old(item: &Item, now: SystemTime) -> bool {
 fn author(key: &Key) -> Option<BackupId> {
     match key {
         Key::Object(_) | Key::Damaged(_) => Some(key.id()),
-        Key::Pin(_, user) => crate::key::Writer::of_user(user).map(|writer| writer.id),
+        Key::Pin(_, user) => Writer::of_user(user).map(|writer| writer.id),
         Key::Deleted(_) => None,
     }
 }

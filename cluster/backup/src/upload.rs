@@ -89,7 +89,7 @@ impl Store {
         // Also after another attempt has finished: this ends the pins of all attempts in between.
         let key = Object::Manifest(writer, job.era);
         upload.send(key, &format::encode_manifest(key, &manifest)).await?;
-        upload.shelf.manifest(upload.shelf.usable(id).await?).await?;
+        upload.shelf.open(id).await?;
         if let Some(base) = base {
             upload.unpin(base).await;
         }
@@ -166,7 +166,8 @@ impl<S: Source> Upload<'_, S> {
         if self.job.full {
             return Ok(None);
         }
-        for id in self.survey.bases(self.job.era) {
+        // A pin on itself would keep this backup for ever.
+        for id in self.survey.bases(self.job.era).into_iter().filter(|id| *id != self.writer.id) {
             match self.shelf.pin(id, &self.writer.user()).await {
                 Ok(base) if base.geometry.size <= self.source.geometry().size => return Ok(Some((id, base))),
                 Ok(_) | Err(Error::NotFound(_) | Error::Damaged(_)) => self.unpin(id).await,

@@ -5,6 +5,7 @@ use crate::inventory::{Inventory, mark_damage};
 use crate::key::Key;
 use crate::shelf::Shelf;
 use crate::store::each;
+use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use rand::seq::SliceRandom;
 use std::collections::BTreeSet;
@@ -63,7 +64,7 @@ impl Store {
         let bad: BTreeSet<_> = bad.await?.into_iter().flatten().chain(inventory.unreadable.clone()).collect();
         let mended = survey.damaged.difference(&bad).filter(|key| inventory.names(key)).copied().collect();
         each(mended, |key| shelf.remove(Key::Damaged(key))).await?;
-        let damaged_objects = mark_damage(shelf, bad).await?.len() as u64;
+        let damaged_objects = mark_damage(shelf, bad, Survey::counted).await?.len() as u64;
         let listed = if damaged_objects > 0 { self.list(family).await? } else { Vec::new() };
         let hurt = listed
             .iter()

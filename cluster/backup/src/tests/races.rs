@@ -1,8 +1,8 @@
 //! `backup_restores`: in random schedules with faults, and with two calls that are stopped at each pair of their requests.
 
 use super::simulated::{LONG, World, sweep};
-use super::volume::{Volume, family};
-use crate::{Error, Progress, Result, Store};
+use super::volume::{Volume, family, range};
+use crate::{Cache, Error, Job, Progress, Result, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::pin::pin;
@@ -87,7 +87,8 @@ async fn assert_space_comes_back(world: &World, snapshots: &[Volume]) {
     world.state().objects.retain(|key, _| !key.contains("-clone-"));
     for _ in 0..6 {
         world.pass_days(31);
-        sweep(&store).await.unwrap();
+        // The refused pin of a dead attempt may hold sweeps up until its backup is given up.
+        excuse(sweep(&store).await);
     }
     assert_eq!(world.keys(""), [""; 0]);
 }
@@ -195,5 +196,29 @@ async fn an_attempt_that_wakes_up_at_any_step_does_no_harm() {
         assert_eq!(sweep(&store).await.unwrap().damaged_objects, 0);
         assert_eq!(store.list_all().await.unwrap().len(), 1);
         next.restore(&store).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_earlier_attempt_with_another_base_may_end_first() {
+    let (start, base, next) = two_snapshots().await;
+    let progress = Progress::default();
+    for is_first_full in [false, true] {
+        let jobs = [Job { full: is_first_full, ..next.job(1) }, Job { full: !is_first_full, ..next.job(2) }];
+        for requests in 0.. {
+            let world = start.copy();
+            let (store, (slow, gate)) = (world.store(), world.stopping(requests));
+            let mut second = pin!(slow.back_up(&jobs[1], &next, &progress));
+            if timeout(LONG, &mut second).await.is_ok() {
+                break;
+            }
+            store.back_up(&jobs[0], &next, &progress).await.unwrap();
+            let early = store.reader(&next.backup(), &Cache::new(0)).await.unwrap();
+            remove(&store, &base).await;
+            gate.close();
+            second.await.unwrap();
+            sweep(&store).await.unwrap();
+            assert_eq!(early.read(range(0, 1)).await.unwrap()[..], [1]);
+        }
     }
 }
