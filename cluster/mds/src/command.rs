@@ -14,6 +14,8 @@ use spline_types::{
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
+    // Snapshots, clones, tasks, backups and schedules.
+    (6, Level::SNAPSHOTS),
     // Metadata servers form a group with common settings. Replicas move for several reasons. Metadata is recovered from chunkservers.
     (5, Level::MANAGED),
     // Volumes have limits.
@@ -45,6 +47,8 @@ pub enum Command {
     },
     /// Changes the metadata servers or their settings.
     Members(crate::state::members::MemberCommand),
+    /// Changes snapshots or clones. Not before version 6.
+    Snapshots(crate::state::snapshots::SnapshotCommand),
     /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
     RaiseLevel {
         /// The next level.
@@ -338,6 +342,7 @@ impl Command {
         match self {
             Self::Found { .. } | Self::FoundAt { .. } => "found",
             Self::Members(_) => "members",
+            Self::Snapshots(command) => command.name(),
             Self::RaiseLevel { .. } => "raise_level",
             Self::Recover { .. } => "recover",
             Self::Restore { .. } => "restore",

@@ -6,11 +6,12 @@
 //! | part | content; numbers are little-endian |
 //! |---|---|
 //! | head | `SPLINEMD`, version (u32), format of the tables (u32), 1 if a log position follows (u8), its term, node and index (u64) |
-//! | each row | kind (u8), id (u64 for volumes, otherwise u32), a segment's index (u32), length (u32), JSON |
+//! | each row | kind (u8), id (u64 for volumes, otherwise u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
 //! | end | CRC-32C of everything before it (u32) |
 
 use crate::state::MetaState;
 use crate::state::rows::{Key, Loading};
+use crate::state::snapshots::SnapshotId;
 use crate::store::{Store, check_format};
 use bytes::{Buf, BufMut, TryGetError};
 use spline_raft::LogPosition;
@@ -101,10 +102,15 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Deletion(id) => (3, Some(id), None),
         Key::Chunkserver(id) => (4, None, Some(id.get())),
         Key::Copyset(id) => (5, None, Some(id.get())),
+        Key::Snapshot(id) => (6, Some(id.volume), None),
+        Key::Errands(id) => (7, Some(id), None),
     };
     dump.put_u8(kind);
     if let Some(volume) = volume {
         dump.put_u64_le(volume.get());
+    }
+    if let Key::Snapshot(id) = key {
+        dump.put_u64_le(id.era.get());
     }
     if let Some(number) = number {
         dump.put_u32_le(number);
@@ -119,6 +125,8 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         3 => Key::Deletion(VolumeId::new(rest.try_get_u64_le()?)),
         4 => Key::Chunkserver(ChunkserverId::new(rest.try_get_u32_le()?)),
         5 => Key::Copyset(CopysetId::new(rest.try_get_u32_le()?)),
+        6 => Key::Snapshot(SnapshotId::new(rest.try_get_u64_le()?, rest.try_get_u64_le()?)),
+        7 => Key::Errands(VolumeId::new(rest.try_get_u64_le()?)),
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

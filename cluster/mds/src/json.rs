@@ -28,7 +28,7 @@ macro_rules! ids {
     )*};
 }
 
-ids!(VolumeId: u64, CopysetId: u32, ChunkserverId: u32, SegmentIndex: u32, Epoch: u64, Level: u32);
+ids!(VolumeId: u64, CopysetId: u32, ChunkserverId: u32, SegmentIndex: u32, Epoch: u64, Era: u64, Level: u32);
 
 impl Id for spline_types::ReplicaId {
     type Raw = u64;
@@ -92,6 +92,22 @@ pub(crate) mod text {
         D: Deserializer<'a>,
     {
         String::deserialize(from)?.parse().map_err(D::Error::custom)
+    }
+}
+
+/// Like [`text`], or null.
+pub(crate) mod optional_text {
+    use super::*;
+    use std::str::FromStr;
+
+    pub(crate) fn serialize<T: ToString, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+        value.as_ref().map(T::to_string).serialize(to)
+    }
+
+    pub(crate) fn deserialize<'a, T: FromStr<Err = String>, D: Deserializer<'a>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        Option::<String>::deserialize(from)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
     }
 }
 

@@ -19,6 +19,8 @@ pub enum RefusalKind {
     Replaced,
     /// Wait until the state that the message names has changed, or change it.
     Precondition,
+    /// A precondition: end the use that the message names.
+    InUse,
     /// Close the session: a newer one exists.
     Fenced,
     /// Try again at once: another request has changed the same thing meanwhile.
@@ -39,7 +41,7 @@ impl RefusalKind {
             Self::NotFound => "not_found",
             Self::Exists => "exists",
             Self::Replaced => "replaced",
-            Self::Precondition => "precondition",
+            Self::Precondition | Self::InUse => "precondition",
             Self::Fenced => "fenced",
             Self::Conflict => "conflict",
             Self::NoSpace => "no_space",
@@ -54,7 +56,7 @@ impl RefusalKind {
             Self::Invalid => tonic::Code::InvalidArgument,
             Self::NotFound => tonic::Code::NotFound,
             Self::Exists | Self::Replaced => tonic::Code::AlreadyExists,
-            Self::Precondition | Self::Fenced => tonic::Code::FailedPrecondition,
+            Self::Precondition | Self::InUse | Self::Fenced => tonic::Code::FailedPrecondition,
             Self::Conflict => tonic::Code::Aborted,
             Self::NoSpace => tonic::Code::ResourceExhausted,
             Self::Unavailable => tonic::Code::Unavailable,
@@ -94,6 +96,8 @@ impl Refusal {
         replaced => Replaced,
         /// The state does not allow it.
         precondition => Precondition,
+        /// Something uses it.
+        in_use => InUse,
         /// A newer session exists.
         fenced => Fenced,
         /// Another change came first.
@@ -109,6 +113,10 @@ impl Refusal {
 
 impl From<Refusal> for tonic::Status {
     fn from(refusal: Refusal) -> Self {
-        tonic::Status::new(refusal.kind.code(), refusal.message)
+        let mut status = tonic::Status::new(refusal.kind.code(), refusal.message);
+        if refusal.kind == RefusalKind::InUse {
+            status.metadata_mut().insert(spline_rpc::fault::IN_USE, 1.into());
+        }
+        status
     }
 }

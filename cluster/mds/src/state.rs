@@ -13,6 +13,7 @@ pub mod record;
 pub mod recovery;
 pub mod rows;
 mod segment;
+pub mod snapshots;
 mod volumes;
 
 use crate::command::{Answer, Command, Outcome};
@@ -42,6 +43,7 @@ pub struct MetaState {
     chunkservers: BTreeMap<ChunkserverId, Chunkserver>,
     copysets: BTreeMap<CopysetId, Copyset>,
     places: placing::Places,
+    snapshots: snapshots::Snapshots,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     changed: BTreeSet<Key>,
 }
@@ -64,6 +66,7 @@ impl MetaState {
                 Ok(Answer::Done)
             }
             Command::Members(command) => self.change_members(command),
+            Command::Snapshots(command) => self.change_snapshots(command),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),
             Command::Restore { now_ms } => {

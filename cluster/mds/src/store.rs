@@ -7,6 +7,7 @@
 use crate::json;
 use crate::state::MetaState;
 use crate::state::rows::{Key, Loading};
+use crate::state::snapshots::SnapshotId;
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,8 @@ use std::path::Path;
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed rows are written in the format of the
 /// cluster's level.
 const FORMATS: Versions = Versions::new(&[
+    // There are tables for snapshots and tasks. The row of a volume has its lineage, and may be that of a deleted one.
+    (6, Level::SNAPSHOTS),
     // The counters contain the metadata servers and their settings. The row of a segment has only the copysets that take turns.
     (5, Level::MANAGED),
     // The row of a volume may contain limits.
@@ -41,6 +44,8 @@ const SEGMENTS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("segme
 const DELETIONS: TableDefinition<u64, &[u8]> = TableDefinition::new("deletions");
 const CHUNKSERVERS: TableDefinition<u32, &[u8]> = TableDefinition::new("chunkservers");
 const COPYSETS: TableDefinition<u32, &[u8]> = TableDefinition::new("copysets");
+const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
+const ERRANDS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
 
 /// Keys of [`META`].
 const FORMAT: &str = "format";
@@ -106,6 +111,8 @@ impl Store {
             write.open_table(DELETIONS).map_err(|e| failed("tables", e))?;
             write.open_table(CHUNKSERVERS).map_err(|e| failed("tables", e))?;
             write.open_table(COPYSETS).map_err(|e| failed("tables", e))?;
+            write.open_table(SNAPSHOTS).map_err(|e| failed("tables", e))?;
+            write.open_table(ERRANDS).map_err(|e| failed("tables", e))?;
         }
         commit(write)
     }
@@ -186,6 +193,8 @@ impl Store {
             write.delete_table(DELETIONS)?;
             write.delete_table(CHUNKSERVERS)?;
             write.delete_table(COPYSETS)?;
+            write.delete_table(SNAPSHOTS)?;
+            write.delete_table(ERRANDS)?;
             put_format(&write, state.format_level())?;
             put(&write, state.keys().map(|key| (key, state.row(key))))?;
             put_applied(&write, applied)
@@ -224,7 +233,9 @@ impl Reading {
         })?;
         self.each(DELETIONS, |id, row| visit(Key::Deletion(VolumeId::new(id)), row))?;
         self.each(CHUNKSERVERS, |id, row| visit(Key::Chunkserver(ChunkserverId::new(id)), row))?;
-        self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))
+        self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))?;
+        self.each(SNAPSHOTS, |(id, era), row| visit(Key::Snapshot(SnapshotId::new(id, era)), row))?;
+        self.each(ERRANDS, |id, row| visit(Key::Errands(VolumeId::new(id)), row))
     }
 
     fn each<K: redb::Key + 'static>(
@@ -263,6 +274,8 @@ fn put(
     let mut deletions = write.open_table(DELETIONS)?;
     let mut chunkservers = write.open_table(CHUNKSERVERS)?;
     let mut copysets = write.open_table(COPYSETS)?;
+    let mut snapshots = write.open_table(SNAPSHOTS)?;
+    let mut errands = write.open_table(ERRANDS)?;
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
         match key {
@@ -276,6 +289,8 @@ fn put(
             Key::Deletion(id) => put_row(&mut deletions, id.get(), row)?,
             Key::Chunkserver(id) => put_row(&mut chunkservers, id.get(), row)?,
             Key::Copyset(id) => put_row(&mut copysets, id.get(), row)?,
+            Key::Snapshot(id) => put_row(&mut snapshots, (id.volume.get(), id.era.get()), row)?,
+            Key::Errands(id) => put_row(&mut errands, id.get(), row)?,
         }
     }
     Ok(())

@@ -97,6 +97,9 @@ pub struct Volume {
     /// Who may have written since the backup that was restored. Not before format 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer: Option<super::recovery::Writer>,
+    /// Its era, and what it was cloned from. Not before format 6.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lineage: super::snapshots::Lineage,
 }
 
 impl Volume {

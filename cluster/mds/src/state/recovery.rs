@@ -267,6 +267,7 @@ impl MetaState {
             session: None,
             run: None,
             writer: None,
+            lineage: Default::default(),
         })
     }
 

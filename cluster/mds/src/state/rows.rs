@@ -4,6 +4,7 @@
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
+use super::snapshots::SnapshotId;
 use crate::json::{id, ids};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,10 @@ pub enum Key {
     Chunkserver(#[serde(with = "id")] ChunkserverId),
     /// A copyset.
     Copyset(#[serde(with = "id")] CopysetId),
+    /// A snapshot.
+    Snapshot(SnapshotId),
+    /// What copysets must do about a volume.
+    Errands(#[serde(with = "id")] VolumeId),
 }
 
 /// The row of a segment: the copysets that take turns.
@@ -45,6 +50,7 @@ impl Loading {
     /// Fails if rows contradict each other.
     pub(crate) fn finish(mut self) -> Result<MetaState, String> {
         self.0.derive()?;
+        self.0.changed.clear();
         Ok(self.0)
     }
 }
@@ -57,18 +63,22 @@ impl MetaState {
             .iter()
             .flat_map(|(volume, of)| of.keys().map(|index| Key::Segment(*volume, *index)));
         std::iter::once(Key::Counters)
-            .chain(self.volumes.keys().copied().map(Key::Volume))
+            .chain(self.owners().map(|volume| Key::Volume(volume.id)))
             .chain(segments)
             .chain(self.deletions.keys().copied().map(Key::Deletion))
             .chain(self.chunkservers.keys().copied().map(Key::Chunkserver))
             .chain(self.copysets.keys().copied().map(Key::Copyset))
+            .chain(self.snapshots.rows.keys().copied().map(Key::Snapshot))
+            .chain(self.snapshots.errands.keys().copied().map(Key::Errands))
     }
 
     /// The JSON of a row; `None` if it does not exist.
     pub fn row(&self, key: Key) -> Option<Vec<u8>> {
         match key {
             Key::Counters => Some(write(&self.counters)),
-            Key::Volume(id) => self.volumes.get(&id).map(write),
+            Key::Volume(id) => self.owner(id).map(write),
+            Key::Snapshot(id) => self.snapshot(id).map(write),
+            Key::Errands(id) => self.snapshots.errands.get(&id).map(write),
             Key::Segment(id, index) => {
                 Some(write(&SegmentRow(self.segment(id, index)?.written(self.format_level()))))
             }
@@ -91,9 +101,9 @@ impl MetaState {
     fn put(&mut self, key: Key, row: &[u8]) -> Result<(), String> {
         match key {
             Key::Counters => self.counters = read::<Counters>(key, row)?,
-            Key::Volume(id) => {
-                self.volumes.insert(id, read::<Volume>(key, row)?);
-            }
+            Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
+            Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
+            Key::Errands(id) => self.put_errands(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(turns) = read(key, row)?;
                 let segment = Segment::new(&turns)
@@ -118,7 +128,7 @@ impl MetaState {
         for volume in self.volumes.values() {
             // Counters of format 1 do not contain it.
             self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());
-            if let Some(other) = self.names.insert(volume.name.clone(), volume.id) {
+            if let Some(other) = self.names.get(&volume.name).filter(|other| **other != volume.id) {
                 return Err(format!(
                     "two volumes have one name: name={} ids={other},{}",
                     volume.name, volume.id

@@ -3,6 +3,7 @@
 use super::MetaState;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
 use super::rows::Key;
+use super::snapshots::{Lineage, NewVolume};
 use crate::command::{Answer, Outcome};
 use crate::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
@@ -29,30 +30,33 @@ impl MetaState {
         limits: VolumeLimits,
         now_ms: u64,
     ) -> Outcome {
+        let new = NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
+        self.add_volume(&new, Lineage::default()).map(Answer::Volume)
+    }
+
+    pub(super) fn add_volume(&mut self, new: &NewVolume, lineage: Lineage) -> Result<VolumeId, Refusal> {
+        let NewVolume { ref name, size, block_size, on_unavailable, limits, now_ms } = *new;
         self.name_is_free(name)?;
         let id = VolumeId::new(self.counters.last_volume + 1);
         self.counters.last_volume = id.get();
         let epoch = before_first(self.counters.last_epoch);
         self.counters.last_epoch = epoch;
-        self.names.insert(name.clone(), id);
-        self.volumes.insert(
+        self.put_volume(Volume {
             id,
-            Volume {
-                id,
-                name: name.clone(),
-                size,
-                block_size,
-                on_unavailable,
-                limits,
-                created_ms: now_ms,
-                epoch: Epoch::new(epoch),
-                session: None,
-                run: None,
-                writer: None,
-            },
-        );
-        self.changed.extend([Key::Counters, Key::Volume(id)]);
-        Ok(Answer::Volume(id))
+            name: name.clone(),
+            size,
+            block_size,
+            on_unavailable,
+            limits,
+            created_ms: now_ms,
+            epoch: Epoch::new(epoch),
+            session: None,
+            run: None,
+            writer: None,
+            lineage,
+        });
+        self.changed.insert(Key::Counters);
+        Ok(id)
     }
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size: u64) -> Outcome {
@@ -68,14 +72,11 @@ impl MetaState {
     }
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
-        let old = self.existing(id)?.name.clone();
-        if old == *name {
-            return Ok(Answer::Done);
+        if self.existing(id)?.name != *name {
+            self.name_is_free(name)?;
+            self.may_rename(id, name)?;
         }
-        self.name_is_free(name)?;
-        self.names.remove(&old);
-        self.names.insert(name.clone(), id);
-        self.volume_mut(id)?.name = name.clone();
+        self.change_volume(id, |volume| (volume.name, volume.lineage.provisional) = (name.clone(), false));
         Ok(Answer::Done)
     }
 
@@ -85,7 +86,8 @@ impl MetaState {
         Ok(Answer::Done)
     }
 
-    pub(super) fn delete_volume(&mut self, id: VolumeId, epoch: Epoch) -> Outcome {
+    /// The volume, if it still has the epoch on which a decision was based.
+    pub(super) fn at_epoch(&self, id: VolumeId, epoch: Epoch) -> Result<&Volume, Refusal> {
         let volume = self.existing(id)?;
         if volume.epoch != epoch {
             return Err(Refusal::conflict(format!(
@@ -93,7 +95,11 @@ impl MetaState {
                 volume.name, volume.epoch
             )));
         }
-        let name = volume.name.clone();
+        Ok(volume)
+    }
+
+    /// Turns the segments of a volume into a deletion.
+    pub(super) fn free_segments(&mut self, id: VolumeId) {
         let mut deletion = Deletion::default();
         for (index, segment) in self.segments.remove(&id).into_iter().flatten() {
             self.changed.insert(Key::Segment(id, index));
@@ -105,10 +111,6 @@ impl MetaState {
             self.put_deletion(id, deletion);
             self.changed.insert(Key::Deletion(id));
         }
-        self.names.remove(&name);
-        self.volumes.remove(&id);
-        self.changed.insert(Key::Volume(id));
-        Ok(Answer::Done)
     }
 
     pub(super) fn put_deletion(&mut self, id: VolumeId, deletion: Deletion) {
@@ -150,6 +152,7 @@ impl MetaState {
     ) -> Outcome {
         // `Unavailable` makes the gateway's guests wait. Any other refusal would reach them as an error.
         gateway.level.is_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
+        self.require_no_rollback(id).map_err(Refusal::unavailable)?;
         let floor = Epoch::new(self.counters.epoch_floor);
         let volume = self.volume_mut(id)?;
         if volume.epoch != seen {
@@ -165,6 +168,7 @@ impl MetaState {
         self.changed.insert(Key::Counters);
         let volume = self.volume_mut(id)?;
         volume.epoch = epoch;
+        volume.lineage.taken = false;
         volume.session = Some(Session { gateway: gateway.clone(), since_ms: now_ms });
         let goes_on = |run: &Run| resumes || run.gateway.is(gateway);
         let since = volume.run.take().filter(goes_on).map_or(epoch, |run| run.since);
@@ -217,6 +221,7 @@ impl MetaState {
         }
         let answer = Answer::Segment(segment.to_vec());
         self.put_segment(id, index, segment);
+        self.order_list_in(id, copysets);
         Ok(answer)
     }
 

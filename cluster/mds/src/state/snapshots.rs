@@ -1,0 +1,254 @@
+//! Snapshots and clones in the state: their rows, and the indexes that spare ticks and heartbeats a look at all of them.
+//!
+//! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of [`crate::snapshot`].
+//!
+//! Parts: `record` has the rows and `command` the commands. `cuts` makes and names snapshots, `clones` keeps layers, `ends` deletes,
+//! `errands` has what copysets must do.
+
+mod clones;
+mod command;
+mod cuts;
+mod ends;
+mod errands;
+mod record;
+
+pub use command::{Cut, Done, Fate, NewClone, NewVolume, Part, SnapshotCommand, Turns};
+pub use record::{Errand, Layer, Lineage, Order, SegmentSet, Snapshot, SnapshotId, Source, Stage};
+
+use super::MetaState;
+use super::record::Volume;
+use super::rows::Key;
+use crate::command::{Answer, Outcome};
+use crate::refusal::Refusal;
+use spline_types::{CopysetId, Level, VolumeId, VolumeName};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{RangeBounds, RangeInclusive};
+
+/// The rows and their indexes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Snapshots {
+    pub(super) rows: BTreeMap<SnapshotId, Snapshot>,
+    pub(super) errands: BTreeMap<VolumeId, Vec<Errand>>,
+    /// Deleted volumes that still have snapshots.
+    pub(super) retired: BTreeMap<VolumeId, Volume>,
+    retired_names: BTreeSet<(VolumeName, VolumeId)>,
+    /// The errands by copyset.
+    owed: BTreeSet<(CopysetId, VolumeId)>,
+    /// Layers and their clones.
+    children: BTreeSet<(SnapshotId, VolumeId)>,
+    /// Snapshots that are not listed and have no clone.
+    loose: BTreeSet<SnapshotId>,
+    provisional: BTreeSet<VolumeId>,
+    listed: usize,
+}
+
+/// How many there are of each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Listed snapshots.
+    pub listed: usize,
+    /// All other snapshots.
+    pub hidden: usize,
+    /// Volumes with a layer.
+    pub clones: usize,
+    /// Pairs of a copyset and a volume for which it has orders.
+    pub orders: usize,
+}
+
+impl MetaState {
+    pub(super) fn change_snapshots(&mut self, command: &SnapshotCommand) -> Outcome {
+        self.require_snapshots("this change")?;
+        match command {
+            SnapshotCommand::BeginCut(cut) => self.begin_cut(cut)?,
+            SnapshotCommand::FinishCut(cut) => self.finish_cut(cut)?,
+            SnapshotCommand::TakeSession(volume, epoch) => self.take_session(*volume, *epoch)?,
+            SnapshotCommand::Rename(id, name) => self.rename_snapshot(*id, name)?,
+            SnapshotCommand::Hide(id) => self.hide(*id),
+            SnapshotCommand::Bury(ids) => self.bury(ids),
+            SnapshotCommand::RollBack(id, epoch) => self.roll_back(*id, *epoch)?,
+            SnapshotCommand::Done(done) => done.iter().for_each(|done| self.carried_out(done)),
+            SnapshotCommand::Clone(clone) => return self.create_clone(clone).map(Answer::Volume),
+            SnapshotCommand::DeleteVolume(volume, epoch, fate) => self.delete_with(*volume, *epoch, *fate)?,
+            SnapshotCommand::CreateProvisional(new) => {
+                return self
+                    .add_volume(new, Lineage { provisional: true, ..Lineage::default() })
+                    .map(Answer::Volume);
+            }
+            SnapshotCommand::Abandon(volume, epoch) => self.abandon(*volume, *epoch)?,
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Refuses `what`, such as "a snapshot", while some process may not know eras, or the rows may be out of date.
+    ///
+    /// # Errors
+    /// `Precondition`, with the remedy. `Unavailable` during a recovery.
+    pub fn require_snapshots(&self, what: &str) -> Result<(), Refusal> {
+        self.require_recovered()?;
+        match self.level() >= Level::SNAPSHOTS {
+            true => Ok(()),
+            false => Err(Refusal::precondition(format!(
+                "{what} needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster upgrade`, \
+                 then try again: level={} needed={}",
+                self.level(),
+                Level::SNAPSHOTS
+            ))),
+        }
+    }
+
+    /// A snapshot in any stage.
+    pub fn snapshot(&self, id: SnapshotId) -> Option<&Snapshot> {
+        self.snapshots.rows.get(&id)
+    }
+
+    /// A snapshot that may be read.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn ready(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+        self.snapshot(id).filter(|row| row.stage != Stage::Cutting).ok_or_else(|| gone(id))
+    }
+
+    fn listed(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+        self.snapshot(id).filter(|row| row.stage == Stage::Listed).ok_or_else(|| gone(id))
+    }
+
+    /// The snapshots in a range, in any stage.
+    pub fn snapshots(
+        &self,
+        range: impl RangeBounds<SnapshotId>,
+    ) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
+        self.snapshots.rows.range(range).map(|(id, row)| (*id, row))
+    }
+
+    /// The snapshots of a volume in any stage, the oldest first.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl DoubleEndedIterator<Item = (SnapshotId, &Snapshot)> {
+        self.snapshots(SnapshotId::all_of(volume))
+    }
+
+    /// The listed ones of them.
+    pub fn listed_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotId, &Snapshot)> {
+        self.snapshots_of(volume).filter(|(_, row)| row.stage == Stage::Listed)
+    }
+
+    /// A volume, even if it was deleted and only its snapshots live.
+    pub fn owner(&self, id: VolumeId) -> Option<&Volume> {
+        self.volumes.get(&id).or_else(|| self.snapshots.retired.get(&id))
+    }
+
+    /// All volumes, and the deleted ones whose snapshots live.
+    pub fn owners(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.values().chain(self.snapshots.retired.values())
+    }
+
+    /// Those of them that have this name.
+    pub fn owners_named(&self, name: &VolumeName) -> BTreeSet<VolumeId> {
+        let retired = self.snapshots.retired_names.range(with_any_volume(name.clone()..=name.clone()));
+        retired.map(|(_, id)| id).chain(self.names.get(name)).copied().collect()
+    }
+
+    /// The snapshots that are not listed and have no clone.
+    pub fn loose(&self) -> impl Iterator<Item = SnapshotId> {
+        self.snapshots.loose.iter().copied()
+    }
+
+    /// The provisional volumes.
+    pub fn provisional(&self) -> impl Iterator<Item = &Volume> {
+        self.snapshots.provisional.iter().filter_map(|id| self.volume(*id))
+    }
+
+    /// The figures for gauges.
+    pub fn tally(&self) -> Tally {
+        let Snapshots { rows, listed, children, owed, .. } = &self.snapshots;
+        Tally { listed: *listed, hidden: rows.len() - listed, clones: children.len(), orders: owed.len() }
+    }
+
+    /// Adds or replaces the row of a snapshot.
+    pub(super) fn put_snapshot(&mut self, id: SnapshotId, row: Snapshot) {
+        self.snapshots.set(id, Some(row));
+        self.changed.insert(Key::Snapshot(id));
+    }
+
+    /// Removes the row of a snapshot. Copysets are not told.
+    pub(super) fn remove_snapshot(&mut self, id: SnapshotId) {
+        self.snapshots.set(id, None);
+        self.changed.insert(Key::Snapshot(id));
+    }
+
+    /// Adds or replaces the row of a volume. Needed for every change of its name, its layer, or whether it is provisional or deleted.
+    pub(super) fn put_volume(&mut self, volume: Volume) {
+        self.take_volume(volume.id);
+        self.snapshots.index(&volume, true);
+        if volume.lineage.deleted {
+            self.snapshots.retired.insert(volume.id, volume);
+        } else {
+            self.names.insert(volume.name.clone(), volume.id);
+            self.volumes.insert(volume.id, volume);
+        }
+    }
+
+    /// Removes the row of a volume, and nothing else.
+    fn take_volume(&mut self, id: VolumeId) -> Option<Volume> {
+        self.changed.insert(Key::Volume(id));
+        let volume = self.volumes.remove(&id).or_else(|| self.snapshots.retired.remove(&id))?;
+        if !volume.lineage.deleted {
+            self.names.remove(&volume.name);
+        }
+        self.snapshots.index(&volume, false);
+        Some(volume)
+    }
+
+    /// Changes the row of a volume, if there is one.
+    pub(super) fn change_volume(&mut self, id: VolumeId, change: impl FnOnce(&mut Volume)) {
+        if let Some(mut volume) = self.take_volume(id) {
+            change(&mut volume);
+            self.put_volume(volume);
+        }
+    }
+}
+
+impl Snapshots {
+    pub(super) fn set(&mut self, id: SnapshotId, row: Option<Snapshot>) {
+        let count =
+            |row: &Option<Snapshot>| usize::from(row.as_ref().is_some_and(|row| row.stage == Stage::Listed));
+        self.listed += count(&row);
+        self.listed -= count(&match row {
+            Some(row) => self.rows.insert(id, row),
+            None => self.rows.remove(&id),
+        });
+        self.judge(id);
+    }
+
+    fn index(&mut self, volume: &Volume, exists: bool) {
+        let Volume { id, name, lineage, .. } = volume;
+        mark(&mut self.provisional, *id, exists && lineage.provisional);
+        mark(&mut self.retired_names, (name.clone(), *id), exists && lineage.deleted);
+        if let Some(layer) = &lineage.layer {
+            mark(&mut self.children, (layer.id, *id), exists);
+            self.judge(layer.id);
+        }
+    }
+
+    fn judge(&mut self, id: SnapshotId) {
+        let is_loose = self.rows.get(&id).is_some_and(|row| row.stage != Stage::Listed)
+            && self.children.range(with_any_volume(id..=id)).next().is_none();
+        mark(&mut self.loose, id, is_loose);
+    }
+}
+
+fn mark<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
+    match is_in {
+        true => set.insert(member),
+        false => set.remove(&member),
+    };
+}
+
+/// The part of an index that has these keys.
+fn with_any_volume<T>(keys: RangeInclusive<T>) -> RangeInclusive<(T, VolumeId)> {
+    let (first, last) = keys.into_inner();
+    (first, VolumeId::new(0))..=(last, VolumeId::new(u64::MAX))
+}
+
+fn gone(id: SnapshotId) -> Refusal {
+    Refusal::not_found(format!("the snapshot was deleted: volume_id={} era={}", id.volume, id.era))
+}

@@ -1,0 +1,115 @@
+//! Clones and their layers. A volume has at most one layer in its life; its content and each of its snapshots say whether they need it.
+
+use super::{Layer, Lineage, NewClone, NewVolume, SnapshotId, Source, Turns, with_any_volume};
+use crate::refusal::Refusal;
+use crate::state::MetaState;
+use crate::state::record::{Segment, Volume};
+use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
+use spline_types::{Era, VolumeId, VolumeLimits};
+use std::ops::RangeInclusive;
+
+impl MetaState {
+    /// The clones that need these layers, for their content or a snapshot. They may be deleted.
+    pub fn children(&self, layers: RangeInclusive<SnapshotId>) -> impl Iterator<Item = VolumeId> {
+        self.snapshots.children.range(with_any_volume(layers)).map(|(_, clone)| *clone)
+    }
+
+    /// The layers below the content of a volume, the nearest first.
+    pub fn layers<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a Layer> {
+        self.chain(volume.lineage.layer.as_ref().filter(|_| volume.lineage.layered))
+    }
+
+    /// A layer and those below it.
+    pub fn chain<'a>(&'a self, top: Option<&'a Layer>) -> impl Iterator<Item = &'a Layer> {
+        let below = |layer: &&Layer| {
+            self.snapshot(layer.id).filter(|row| row.layered)?;
+            self.owner(layer.id.volume)?.lineage.layer.as_ref()
+        };
+        // The longest is that of a snapshot of the deepest clone.
+        std::iter::successors(top, below).take(LAYERS_MAX + 1)
+    }
+
+    /// A snapshot as a layer. Segments that are allocated from now on hold nothing of it.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn as_layer(&self, id: SnapshotId) -> Result<Layer, Refusal> {
+        let size = self.ready(id)?.size;
+        let all = self.segments(id.volume).map(|(index, _)| index);
+        let segments = all.take_while(|index| u64::from(index.get()) * SEGMENT_BYTES < size).collect();
+        Ok(Layer { id, size, segments, is_backup: false })
+    }
+
+    /// What people call the layer below the content of a volume.
+    pub fn parent(&self, volume: &Volume) -> Option<String> {
+        self.layers(volume).next().map(|layer| match &volume.lineage.source {
+            Some(Source::Backup(backup)) => format!("backup {backup}"),
+            _ => self.title(layer.id),
+        })
+    }
+
+    /// The id for a backup that becomes a layer within the present command.
+    pub fn backup_layer_id(&self) -> SnapshotId {
+        // The clone itself gets the one before.
+        SnapshotId { volume: VolumeId::new(self.counters.last_volume + 2), era: Era::FIRST }
+    }
+
+    pub(in crate::state) fn create_clone(&mut self, clone: &NewClone) -> Result<VolumeId, Refusal> {
+        self.may_clone(clone)?;
+        let NewClone { name, size, block_size, on_unavailable, source, layer, places, now_ms } =
+            clone.clone();
+        let known = |Turns(turns): &Turns| {
+            Segment::new(turns).filter(|_| turns.iter().all(|id| self.copysets.contains_key(id)))
+        };
+        let places: Vec<Segment> = places.iter().filter_map(known).collect();
+        if places.is_empty() && layer.segments.iter().next().is_some() {
+            return Err(Refusal::internal(format!("the segments of a clone have no copysets: name={name}")));
+        }
+        let new = NewVolume { name, size, block_size, on_unavailable, limits: VolumeLimits::NONE, now_ms };
+        let lineage =
+            Lineage { layer: Some(layer), layered: true, source: Some(source), ..Lineage::default() };
+        let id = self.add_volume(&new, lineage)?;
+        self.counters.last_volume = self.counters.last_volume.max(clone.layer.id.volume.get());
+        for (index, segment) in clone.layer.segments.iter().zip(places.iter().cycle()) {
+            self.put_segment(id, index, segment.clone());
+        }
+        Ok(id)
+    }
+
+    fn may_clone(&self, NewClone { size, source, layer, .. }: &NewClone) -> Result<(), Refusal> {
+        match source {
+            Source::Snapshot(_) => self.listed(layer.id).map(drop)?,
+            Source::Volume(_) => self.ready(layer.id).map(drop)?,
+            Source::Backup(_) => {}
+        }
+        if *size < layer.size {
+            return Err(Refusal::invalid(format!(
+                "a clone can not be smaller than its source: size={size} min={}",
+                layer.size
+            )));
+        }
+        if self.chain(Some(layer)).count() > LAYERS_MAX {
+            return Err(Refusal::precondition(format!(
+                "the clone would have too many layers, flatten the source's volume and clone a new snapshot of it: source={} \
+                 limit={LAYERS_MAX}",
+                self.title(layer.id)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Notes, within a command, that the content of a clone is covered everywhere.
+    pub(in crate::state) fn flattened(&mut self, id: VolumeId) {
+        self.change_volume(id, |volume| volume.lineage.layered = false);
+        self.settle(id);
+    }
+
+    /// Lets a volume's layer go if nothing reads through to it any more.
+    pub(in crate::state) fn settle(&mut self, id: VolumeId) {
+        if self.owner(id).is_some_and(|volume| volume.lineage.layer.is_some() && !volume.lineage.layered)
+            && self.snapshots_of(id).all(|(_, row)| !row.layered)
+        {
+            self.change_volume(id, |volume| volume.lineage.layer = None);
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! The commands about snapshots and clones. None is written before version 6.
+
+use super::{Layer, Order, SnapshotId, Source};
+use crate::json::{block_size, id, ids, optional_text, text};
+use serde::{Deserialize, Serialize};
+use spline_types::{
+    BlockSize, CopysetId, Epoch, OnUnavailable, SnapshotName, VolumeId, VolumeLimits, VolumeName,
+};
+
+/// A change of snapshots or clones. Those that create a volume return `Volume`, the others `Done`. A command with an epoch is refused as
+/// a `Conflict` if the volume has another one by now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotCommand {
+    /// Begins the next era of each volume.
+    BeginCut(Cut),
+    /// All gateways have cut: the snapshots are ready.
+    FinishCut(Cut),
+    /// Ends a session whose gateway does not answer.
+    TakeSession(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch),
+    /// Gives a snapshot another name. No schedule deletes it then.
+    Rename(SnapshotId, #[serde(with = "text")] SnapshotName),
+    /// Hides a snapshot.
+    Hide(SnapshotId),
+    /// Removes those of these snapshots that are neither listed nor needed. They have no readers.
+    Bury(Vec<SnapshotId>),
+    /// Begins a rollback, and ends the volume's session.
+    RollBack(SnapshotId, #[serde(with = "id")] Epoch),
+    /// Copysets have carried out orders.
+    Done(Vec<Done>),
+    /// Creates a clone.
+    Clone(NewClone),
+    /// Deletes a volume that may have snapshots.
+    DeleteVolume(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch, Fate),
+    /// Creates a provisional volume.
+    CreateProvisional(NewVolume),
+    /// Deletes a volume with its snapshots, if it is still provisional.
+    Abandon(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch),
+}
+
+impl SnapshotCommand {
+    /// A short name for logs and metric labels.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::BeginCut(_) => "begin_cut",
+            Self::FinishCut(_) => "finish_cut",
+            Self::TakeSession(..) => "take_session",
+            Self::Rename(..) => "rename_snapshot",
+            Self::Hide(_) => "hide_snapshot",
+            Self::Bury(_) => "bury_snapshots",
+            Self::RollBack(..) => "roll_back",
+            Self::Done(_) => "orders_done",
+            Self::Clone(_) => "create_clone",
+            Self::DeleteVolume(..) | Self::Abandon(..) => "delete_volume",
+            Self::CreateProvisional(_) => "create_volume",
+        }
+    }
+}
+
+/// Snapshots of distinct volumes at one point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    /// One for each volume.
+    pub parts: Vec<Part>,
+    /// A schedule has asked.
+    pub scheduled: bool,
+    /// Wall clock, milliseconds since 1970.
+    pub now_ms: u64,
+}
+
+/// One volume of a cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    /// The volume, and the era that ends.
+    pub id: SnapshotId,
+    /// The volume's epoch throughout the cut.
+    #[serde(with = "id")]
+    pub epoch: Epoch,
+    /// Without one the snapshot is hidden.
+    #[serde(with = "optional_text")]
+    pub name: Option<SnapshotName>,
+}
+
+/// An order that copysets have carried out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Done {
+    /// The volume.
+    #[serde(with = "id")]
+    pub volume: VolumeId,
+    /// The order.
+    pub order: Order,
+    /// The copysets.
+    #[serde(with = "ids")]
+    pub copysets: Vec<CopysetId>,
+}
+
+/// What becomes of the snapshots of a volume that is deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fate {
+    /// They are hidden.
+    Delete,
+    /// They keep their names.
+    Keep,
+}
+
+/// A volume that is to be created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewVolume {
+    /// Its name.
+    #[serde(with = "text")]
+    pub name: VolumeName,
+    /// Size in bytes.
+    pub size: u64,
+    /// The alignment that guests are told to keep to.
+    #[serde(with = "block_size")]
+    pub block_size: BlockSize,
+    /// What requests do while the cluster can not serve them.
+    #[serde(with = "text")]
+    pub on_unavailable: OnUnavailable,
+    /// What its clients may do together.
+    #[serde(with = "text")]
+    pub limits: VolumeLimits,
+    /// Wall clock, milliseconds since 1970.
+    pub now_ms: u64,
+}
+
+/// A clone that is to be created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewClone {
+    /// Its name.
+    #[serde(with = "text")]
+    pub name: VolumeName,
+    /// Size in bytes; at least the layer's.
+    pub size: u64,
+    /// The alignment that guests are told to keep to.
+    #[serde(with = "block_size")]
+    pub block_size: BlockSize,
+    /// What requests do while the cluster can not serve them.
+    #[serde(with = "text")]
+    pub on_unavailable: OnUnavailable,
+    /// What the user has asked to clone.
+    pub source: Source,
+    /// What lies below it.
+    pub layer: Layer,
+    /// Places for a segment wherever the layer has one. If there are fewer, they repeat.
+    pub places: Vec<Turns>,
+    /// Wall clock, milliseconds since 1970.
+    pub now_ms: u64,
+}
+
+/// The copysets that take turns in a segment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Turns(#[serde(with = "ids")] pub Vec<CopysetId>);
