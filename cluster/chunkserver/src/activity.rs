@@ -46,6 +46,17 @@ impl Activity {
         registry.register("identity", "always 1; the label is the chunkserver's id", identity);
         registry.register("used_bytes", "space that chunks use", used.clone());
         registry.register("capacity_bytes", "space that chunks may use", capacity.clone());
+        registry.register("maps_kept", "maps of chunks kept for snapshots", disk.kept_maps.clone());
+        registry.register(
+            "maps_dropped",
+            "kept maps dropped with their snapshots",
+            disk.dropped_maps.clone(),
+        );
+        registry.register(
+            "copied_on_write_bytes",
+            "bytes copied out of shared slots",
+            disk.slabs.copied.clone(),
+        );
         Self { id, log, disk, written_once: metrics.written_once.clone(), used, capacity }
     }
 

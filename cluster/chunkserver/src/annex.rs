@@ -204,7 +204,8 @@ fn damaged() -> io::Error {
 fn whole_parts(command: &LogCommand) -> Option<(ChunkId, Range<usize>, usize)> {
     let Command::Chunk(chunk) = Command::decode(&command.meta).ok()? else { return None };
     let range = chunk.range;
-    if chunk.op != ChunkOp::Write || range.length() as usize != command.payload.len() {
+    if !matches!(chunk.op, ChunkOp::Write | ChunkOp::Fill) || range.length() as usize != command.payload.len()
+    {
         return None;
     }
     let (from, to) = (

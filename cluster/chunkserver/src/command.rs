@@ -6,21 +6,29 @@
 //! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk`. The data of a write is the entry's payload.
 //! - Kind 2, fence: volume u64 | epoch u64.
 //! - Kind 3, delete volume: volume u64.
+//! - Kind 4, seal: volume u64 | era u64.
+//! - Kind 5, living snapshots: volume u64 | before u64. The payload has an era u64 for each.
+//! - Kind 6, roll back: volume u64 | snapshot u64 | epoch u64 | era u64.
 //!
 //! Answer: fault u16 as numbered by `spline_wire::fault`; 0 means done. Answers are never stored.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_raft::{Answer, LogCommand};
-use spline_types::{ChunkCommand, Epoch, Fault, Level, Versions, VolumeId};
+use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::{ChunkCommand, ChunkOp, Epoch, Era, Fault, Level, Versions, VolumeId};
 
 /// Versions of the encoding.
 const VERSIONS: Versions = Versions::new(&[
-    (1, Level::FIRST), // chunk, fence, delete volume
+    (2, Level::SNAPSHOTS), // seal, living snapshots, roll back
+    (1, Level::FIRST),     // chunk, fence, delete volume
 ]);
 
 const CHUNK: u8 = 1;
 const FENCE: u8 = 2;
 const DELETE_VOLUME: u8 = 3;
+const SEAL: u8 = 4;
+const LIVING: u8 = 5;
+const ROLL_BACK: u8 = 6;
 
 /// A command of a copyset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,26 +44,62 @@ pub enum Command {
     },
     /// The volume was deleted. Its chunks are removed and never come back.
     DeleteVolume(VolumeId),
+    /// An era has begun, so no change gets into older snapshots any more.
+    Seal {
+        /// The volume.
+        volume: VolumeId,
+        /// The era.
+        era: Era,
+    },
+    /// Ends the snapshots before an era, except those in the payload ([`encode_eras`]).
+    Living {
+        /// The volume.
+        volume: VolumeId,
+        /// The first snapshot that the list does not know.
+        before: Era,
+    },
+    /// Gives the volume the content of a snapshot. Does nothing if its epoch was seen before.
+    RollBack {
+        /// The volume.
+        volume: VolumeId,
+        /// The snapshot; 0 removes all that no snapshot needs.
+        snapshot: Era,
+        /// Ends all earlier sessions.
+        epoch: Epoch,
+        /// The era that this change belongs to.
+        era: Era,
+    },
 }
 
 impl Command {
+    /// The first level that has this command. The cluster has reached it, even if this server has not heard so yet.
+    fn level(&self) -> Level {
+        match self {
+            Self::Chunk(command) => spline_wire::chunk::level_of(command),
+            Self::Fence { .. } | Self::DeleteVolume(_) => Level::FIRST,
+            Self::Seal { .. } | Self::Living { .. } | Self::RollBack { .. } => Level::SNAPSHOTS,
+        }
+    }
+
     /// Encodes the command for the log of a cluster of `level`, with the payload of a write.
     pub fn encode(&self, payload: Bytes, level: Level) -> LogCommand {
         let mut meta = BytesMut::with_capacity(2 + spline_wire::chunk::REQUEST_BYTES);
-        meta.put_u8(VERSIONS.at(level) as u8);
+        meta.put_u8(VERSIONS.at(level.max(self.level())) as u8);
+        let mut put = |kind, numbers: &[u64]| {
+            meta.put_u8(kind);
+            numbers.iter().for_each(|number| meta.put_u64_le(*number));
+        };
         match self {
             Self::Chunk(command) => {
                 meta.put_u8(CHUNK);
                 meta.put_slice(&spline_wire::chunk::encode_request(command, level));
             }
-            Self::Fence { volume, epoch } => {
-                meta.put_u8(FENCE);
-                meta.put_u64_le(volume.get());
-                meta.put_u64_le(epoch.get());
-            }
-            Self::DeleteVolume(volume) => {
-                meta.put_u8(DELETE_VOLUME);
-                meta.put_u64_le(volume.get());
+            Self::Fence { volume, epoch } => put(FENCE, &[volume.get(), epoch.get()]),
+            Self::DeleteVolume(volume) => put(DELETE_VOLUME, &[volume.get()]),
+            Self::Seal { volume, era } => put(SEAL, &[volume.get(), era.get()]),
+            Self::Living { volume, before } => put(LIVING, &[volume.get(), before.get()]),
+            Self::RollBack { volume, snapshot, epoch, era } => {
+                put(ROLL_BACK, &[volume.get(), snapshot.get(), epoch.get(), era.get()]);
             }
         }
         LogCommand::new(meta.freeze(), payload)
@@ -79,9 +123,62 @@ impl Command {
                 epoch: Epoch::new(body.get_u64_le()),
             }),
             (DELETE_VOLUME, 8) => Ok(Self::DeleteVolume(VolumeId::new(body.get_u64_le()))),
+            (SEAL, 16) => {
+                Ok(Self::Seal { volume: VolumeId::new(body.get_u64_le()), era: Era::new(body.get_u64_le()) })
+            }
+            (LIVING, 16) => Ok(Self::Living {
+                volume: VolumeId::new(body.get_u64_le()),
+                before: Era::new(body.get_u64_le()),
+            }),
+            (ROLL_BACK, 32) => Ok(Self::RollBack {
+                volume: VolumeId::new(body.get_u64_le()),
+                snapshot: Era::new(body.get_u64_le()),
+                epoch: Epoch::new(body.get_u64_le()),
+                era: Era::new(body.get_u64_le()),
+            }),
             (kind, bytes) => Err(format!("unknown command kind={kind} bytes={bytes}")),
         }
     }
+}
+
+/// Whether view, range and the length of the payload fit a command's operation.
+pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
+    let ChunkCommand { op, range, view, .. } = *command;
+    // Its seal would be the era that stands for a map without an end.
+    let is_endless = view.era.get() >= u64::MAX - 1;
+    if is_endless || (view.snapshot && op.modifies()) {
+        return false;
+    }
+    match op {
+        ChunkOp::Write => payload == range.length() as usize,
+        ChunkOp::Fill => {
+            let is_whole = (range.offset() | range.length()).is_multiple_of(CHUNK_BLOCK_BYTES);
+            is_whole && (payload == 0 || payload == range.length() as usize)
+        }
+        ChunkOp::Changes => view.snapshot && payload == size_of::<u64>(),
+        ChunkOp::Read
+        | ChunkOp::WriteZeroes
+        | ChunkOp::Discard
+        | ChunkOp::Status
+        | ChunkOp::Peek
+        | ChunkOp::Cover => payload == 0,
+    }
+}
+
+/// Encodes the payload of [`Command::Living`].
+pub fn encode_eras(eras: &[Era]) -> Bytes {
+    eras.iter().flat_map(|era| era.get().to_le_bytes()).collect()
+}
+
+/// Decodes the payload of [`Command::Living`].
+///
+/// # Errors
+/// If its length is wrong.
+pub fn decode_eras(payload: &[u8]) -> Result<Vec<Era>, String> {
+    let (eras, []) = payload.as_chunks() else {
+        return Err(format!("not a list of eras: bytes={}", payload.len()));
+    };
+    Ok(eras.iter().map(|era| Era::new(u64::from_le_bytes(*era))).collect())
 }
 
 /// Encodes the answer for the proposer.
@@ -131,6 +228,24 @@ mod tests {
         }
         assert_eq!(chunk.encode(Bytes::new(), Level::FIRST).meta.len(), 66);
         assert_eq!(chunk.encode(Bytes::new(), Level::FIRST).meta[..2], [1, 1]);
+    }
+
+    #[test]
+    fn golden_bytes_of_version_2_also_before_the_level_is_known() {
+        let (volume, era) = (VolumeId::new(7), Era::new(9));
+        let back = Command::RollBack { volume, snapshot: Era::new(2), epoch: Epoch::new(3), era };
+        for (command, kind, numbers) in [
+            (Command::Seal { volume, era }, 4, &[7u64, 9][..]),
+            (Command::Living { volume, before: era }, 5, &[7, 9]),
+            (back, 6, &[7, 2, 3, 9]),
+        ] {
+            let golden: Vec<u8> =
+                [2, kind].into_iter().chain(numbers.iter().flat_map(|number| number.to_le_bytes())).collect();
+            assert_eq!(command.encode(Bytes::new(), Level::MANAGED).meta, golden);
+            assert_eq!(Command::decode(&golden), Ok(command));
+        }
+        assert_eq!(encode_eras(&[era])[..], [9, 0, 0, 0, 0, 0, 0, 0]);
+        assert!(decode_eras(&[9]).is_err());
     }
 
     #[test]

@@ -5,11 +5,15 @@
 //! `fence_before_serve` (a read with a newer epoch first makes that epoch durable through the log; a write has
 //! its epoch in its own entry), `bounded`.
 
-use crate::command::{Command, decode_answer};
+mod eras;
+pub mod viewing;
+
+use crate::command::{Command, decode_answer, fits};
+use crate::fence::FenceTable;
 use crate::mend::{self, Progress};
 use crate::state_machine::Shared;
 use crate::store::threads::may_wait;
-use crate::store::{Patience, Reservation, StoreError};
+use crate::store::{MapId, Patience, Reservation, StoreError};
 use crate::successor::Asked;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -19,7 +23,7 @@ use spline_types::{
 };
 use spline_wire::{Caller, Greeting, Identity, Party};
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, RwLockReadGuard};
 use std::time::Instant;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -46,6 +50,8 @@ pub struct ServerState {
     pub identity: Identity,
     /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
     pub filling: tokio::sync::Mutex<()>,
+    /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and each checkpoint syncs.
+    freeing: tokio::sync::Mutex<()>,
 }
 
 impl ServerState {
@@ -62,6 +68,7 @@ impl ServerState {
             book: ArcSwap::default(),
             identity,
             filling: tokio::sync::Mutex::default(),
+            freeing: tokio::sync::Mutex::default(),
         }
     }
 
@@ -88,6 +95,8 @@ pub enum Outcome {
     Data(Bytes),
     /// The allocation, for a status request.
     Extents(Vec<Extent>),
+    /// The encoded cover of a clone's chunk, and the data or encoded extents, if any block of the range is covered.
+    Covered(Bytes, Bytes),
 }
 
 /// One replica.
@@ -96,7 +105,7 @@ pub struct Copyset {
     group: Group,
     server: Arc<ServerState>,
     inflight: Semaphore,
-    /// Held while an epoch is logged, so that the reads of a new session log it only once.
+    /// Held while an epoch or a seal is logged, so that many reads log it only once.
     fencing: tokio::sync::Mutex<()>,
     /// Replicas that were asked to lead because a block is damaged here. Held while leadership is handed over.
     asked_for_data: tokio::sync::Mutex<Asked>,
@@ -108,8 +117,11 @@ impl Copyset {
     /// Makes a replica with its running group. From now on, lost chunks are copied from its peers.
     pub fn new(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) -> Self {
         let filling = mend::fill_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let freeing = eras::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
-        tokio::spawn(async move { stop.run_until_cancelled(filling).await });
+        tokio::spawn(
+            async move { stop.run_until_cancelled(futures_util::future::join(filling, freeing)).await },
+        );
         Self {
             shared,
             group,
@@ -142,8 +154,7 @@ impl Copyset {
     /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and probably on
     /// the other replicas; `Internal` if the disk has failed.
     pub async fn execute(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
-        let expected = if command.op == ChunkOp::Write { command.range.length() as usize } else { 0 };
-        if payload.len() != expected {
+        if !fits(&command, payload.len()) {
             return Err(Fault::Invalid(Invalid::Flags));
         }
         let overloaded = |_| Fault::Unavailable(Unavailable::Overloaded);
@@ -151,11 +162,11 @@ impl Copyset {
         let carried = if matches!(command.op, ChunkOp::Read | ChunkOp::Peek) {
             command.range.length() as usize
         } else {
-            expected
+            payload.len()
         };
         let _bytes = self.server.admit(carried)?;
         match command.op {
-            ChunkOp::Read | ChunkOp::Status => self.read(command).await,
+            ChunkOp::Read | ChunkOp::Status | ChunkOp::Cover => self.read(command).await,
             ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == mend::ASK_DIGEST => {
                 let looked =
                     self.look(command.chunk).await.ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
@@ -166,9 +177,11 @@ impl Copyset {
             }
             // The peer that asked checks the data against its own checksum, or by how far this replica has
             // applied the log.
-            ChunkOp::Peek => self.read_here(command).await.map_err(fault_of_store),
-            ChunkOp::Fill | ChunkOp::Cover | ChunkOp::Changes => Err(Fault::Unsupported),
-            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard => self.change(command, payload).await,
+            ChunkOp::Peek => self.read_here(command).await.map_err(fault_of_store)?,
+            ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
+            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+                self.change(command, payload).await
+            }
         }
     }
 
@@ -180,7 +193,7 @@ impl Copyset {
     }
 
     /// As [`mend::mend`].
-    pub async fn mend(&self, chunk: ChunkId, block: u32) -> bool {
+    pub async fn mend(&self, chunk: MapId, block: u32) -> bool {
         mend::mend(&self.shared, &self.group, &self.server, chunk, block).await
     }
 
@@ -217,31 +230,39 @@ impl Copyset {
     }
 
     async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
-        self.check_epoch(&command)?;
-        let _room = if command.op == ChunkOp::Discard { None } else { self.reserve(&command).await? };
+        self.check_view(&command)?;
+        let only_covers = command.op == ChunkOp::Fill && payload.is_empty();
+        let _room = if only_covers { None } else { self.reserve(&command).await? };
         self.propose(Command::Chunk(command), payload).await.map(|()| Outcome::Done)
     }
 
-    /// Reserves space for the parts of the chunk that the command writes for the first time; `None` if there are none.
+    /// Reserves space for the parts of the chunk that the command writes for the first time or must copy; `None` if there are none.
     /// This happens before the command is logged, because every replica must carry out a logged entry.
     async fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
         let store = &self.shared.store;
-        let ChunkCommand { chunk, range, .. } = *command;
-        let missing = match store.missing(chunk, range, Patience::Inline) {
+        let command = *command;
+        let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
+        let missing = match store.missing(&command, now, Patience::Inline) {
             Err(StoreError::WouldBlock) => {
-                self.blocking(move |shared| shared.store.missing(chunk, range, Patience::Blocking)).await
+                self.blocking(move |shared| shared.store.missing(&command, now, Patience::Blocking)).await
             }
             missing => missing,
         };
         let missing = missing.map_err(fault_of_store)?;
-        if missing == 0 {
+        let slots = missing.lasting + missing.passing;
+        if slots == 0 {
             return Ok(None);
         }
-        if self.has_full_member() {
+        if missing.lasting > 0 && self.has_full_member() {
             return Err(Fault::NoSpace);
         }
-        let reserved = may_wait(|| store.disk().slabs.reserve(missing as u64));
-        reserved.map(Some).map_err(fault_of_store)
+        match may_wait(|| store.disk().slabs.reserve(slots)) {
+            // Soon the parts can be written in place.
+            Err(StoreError::Short(_)) if missing.lasting == 0 => {
+                Err(Fault::Unavailable(Unavailable::Overloaded))
+            }
+            reserved => reserved.map(Some).map_err(fault_of_store),
+        }
     }
 
     fn has_full_member(&self) -> bool {
@@ -256,17 +277,26 @@ impl Copyset {
     async fn read(&self, command: ChunkCommand) -> Result<Outcome, Fault> {
         for _ in 0..READ_TRIES {
             let lease = self.group.read_lease().await.map_err(fault_of)?;
-            self.check_epoch(&command)?;
-            if self.known_epoch(&command) < command.fence.epoch {
+            self.check_view(&command)?;
+            if command.view.snapshot && !self.is_sealed(&command) {
+                Box::pin(self.seal(&command)).await?;
+                continue;
+            }
+            let has_session = !command.view.snapshot && command.op != ChunkOp::Cover;
+            if has_session && self.known_epoch(&command) < command.fence.epoch {
                 // The rare cases are boxed, so that the state of every request stays small.
                 Box::pin(self.log_epoch(&command)).await?;
                 continue;
             }
             let outcome = self.read_mending(command).await;
+            // A map that was dropped meanwhile has read as zeros.
+            if !has_session {
+                self.check_view(&command)?;
+            }
             // If the process was suspended in between, the data may be out of date.
             if lease.still_held() {
                 return match outcome {
-                    Ok(outcome) => Ok(outcome),
+                    Ok(outcome) => outcome,
                     Err(error) => Err(Box::pin(self.read_failed(&command, error)).await),
                 };
             }
@@ -275,7 +305,7 @@ impl Copyset {
     }
 
     /// Reads from this replica. Damaged blocks are mended from the peers.
-    async fn read_mending(&self, command: ChunkCommand) -> Result<Outcome, StoreError> {
+    async fn read_mending(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
         let mut outcome = self.read_here(command).await;
         for _ in 0..MENDS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
@@ -287,23 +317,15 @@ impl Copyset {
         outcome
     }
 
-    async fn read_here(&self, command: ChunkCommand) -> Result<Outcome, StoreError> {
-        if command.op == ChunkOp::Status || command.range.length() > INLINE_READ_BYTES {
-            return self.read_blocking(command).await;
+    async fn read_here(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
+        let is_short = command.op != ChunkOp::Status && command.range.length() <= INLINE_READ_BYTES;
+        if is_short || command.op == ChunkOp::Cover {
+            match may_wait(|| viewing::answer(&self.shared.store, &command, Patience::Inline)) {
+                Err(StoreError::WouldBlock) => {}
+                read => return read,
+            }
         }
-        match may_wait(|| self.shared.store.read(command.chunk, command.range, Patience::Inline)) {
-            Err(StoreError::WouldBlock) => self.read_blocking(command).await,
-            read => read.map(|data| Outcome::Data(data.into())),
-        }
-    }
-
-    async fn read_blocking(&self, command: ChunkCommand) -> Result<Outcome, StoreError> {
-        let ChunkCommand { chunk, range, op, .. } = command;
-        let work = move |shared: &Shared| match op {
-            ChunkOp::Status => Ok(Outcome::Extents(shared.store.extents(chunk, range))),
-            _ => shared.store.read(chunk, range, Patience::Blocking).map(|data| Outcome::Data(data.into())),
-        };
-        self.blocking(work).await
+        self.blocking(move |shared| viewing::answer(&shared.store, &command, Patience::Blocking)).await
     }
 
     /// Runs work that may wait for the disk on another thread, because all requests of a connection share this task.
@@ -373,12 +395,15 @@ impl Copyset {
     }
 
     fn known_epoch(&self, command: &ChunkCommand) -> spline_types::Epoch {
-        self.shared.fence.read().expect("no panic under the lock").epoch(command.chunk.volume)
+        self.fence().epoch(command.chunk.volume)
     }
 
-    fn check_epoch(&self, command: &ChunkCommand) -> Result<(), Fault> {
-        let fence = self.shared.fence.read().expect("no panic under the lock");
-        fence.check_epoch(command.chunk.volume, command.fence.epoch)
+    fn check_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
+        self.fence().check_view(command)
+    }
+
+    fn fence(&self) -> RwLockReadGuard<'_, FenceTable> {
+        self.shared.fence.read().expect("no panic under the lock")
     }
 }
 

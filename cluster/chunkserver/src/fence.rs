@@ -5,7 +5,11 @@
 //! below the highest floor of its epoch is refused), `replicas_identical` (the answer depends on the log
 //! alone).
 
-use spline_types::{Epoch, Fault, FenceTag, Seq, Unavailable, VolumeId};
+pub mod eras;
+
+use crate::store::history::Moment;
+use eras::{Eras, Living};
+use spline_types::{ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the fence remembers of a volume.
@@ -17,18 +21,105 @@ pub struct Mark {
     pub floor: Seq,
 }
 
-/// The fence of one copyset: two numbers per volume, and the deleted volumes. Ids of deleted volumes are never
+/// The fence of one copyset: a mark and the eras of each volume, and the deleted volumes. Ids of deleted volumes are never
 /// used again. They are kept, so that a late command can not bring a chunk back.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FenceTable {
     marks: BTreeMap<VolumeId, Mark>,
     deleted: BTreeSet<VolumeId>,
+    /// Only of volumes that were cut.
+    eras: BTreeMap<VolumeId, Eras>,
 }
 
 impl FenceTable {
     /// Restores a saved table.
     pub fn restore(marks: BTreeMap<VolumeId, Mark>, deleted: BTreeSet<VolumeId>) -> Self {
-        Self { marks, deleted }
+        Self { marks, deleted, eras: BTreeMap::new() }
+    }
+
+    /// Restores the saved eras of a volume.
+    pub fn restore_eras(&mut self, volume: VolumeId, eras: Eras) {
+        self.eras.insert(volume, eras);
+    }
+
+    /// Decides about a change of a chunk, and returns when it happens. A fill has no session and begins no era.
+    ///
+    /// # Errors
+    /// As [`FenceTable::judge`].
+    pub fn admit(&mut self, command: &ChunkCommand) -> Result<Moment, Fault> {
+        let volume = command.chunk.volume;
+        if command.op == ChunkOp::Fill {
+            return self.check_view(command).map(|()| self.eras_of(volume).moment(Era::FIRST));
+        }
+        self.judge(volume, command.fence)?;
+        Ok(self.enter(volume, command.view.era))
+    }
+
+    /// Remembers that an era has begun. Returns when a change of that era happens.
+    pub fn enter(&mut self, volume: VolumeId, era: Era) -> Moment {
+        let known = self.eras_of(volume);
+        let now = known.moment(era);
+        if era > known.era && !self.is_deleted(volume) {
+            self.eras.entry(volume).or_insert(Eras::UNCUT).era = era;
+        }
+        now
+    }
+
+    /// As [`Living::narrow`]; returns what lives afterwards. It begins no era, because the gateway may not have cut yet.
+    pub fn narrow(&mut self, volume: VolumeId, before: Era, eras: &[Era]) -> Living {
+        if !self.is_deleted(volume) {
+            self.eras.entry(volume).or_insert(Eras::UNCUT).living.narrow(before, eras);
+        }
+        self.eras_of(volume).living.clone()
+    }
+
+    /// Decides about a rollback, and returns when it happens; `None` if it has happened or was overtaken.
+    ///
+    /// # Errors
+    /// `Gone` if the snapshot is dead; `Flags` if it is not older than `era`.
+    pub fn begin_rollback(
+        &mut self,
+        volume: VolumeId,
+        snapshot: Era,
+        epoch: Epoch,
+        era: Era,
+    ) -> Result<Option<Moment>, Fault> {
+        if self.is_deleted(volume) || epoch <= self.epoch(volume) {
+            return Ok(None);
+        }
+        if snapshot >= era || era.next().is_none() {
+            return Err(Fault::Invalid(Invalid::Flags));
+        }
+        if snapshot >= Era::FIRST && !self.eras_of(volume).living.has(snapshot) {
+            return Err(Fault::Invalid(Invalid::Gone));
+        }
+        self.advance(volume, epoch)?;
+        Ok(Some(self.enter(volume, era)))
+    }
+
+    /// Checks whether what a command needs still exists: its snapshot, its volume, or its session. Remembers nothing.
+    ///
+    /// # Errors
+    /// `Gone` for a snapshot, else `Fenced`.
+    pub fn check_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
+        let volume = command.chunk.volume;
+        if command.view.snapshot {
+            let lives = !self.is_deleted(volume) && self.eras_of(volume).living.has(command.view.era);
+            return if lives { Ok(()) } else { Err(Fault::Invalid(Invalid::Gone)) };
+        }
+        let has_session = !matches!(command.op, ChunkOp::Fill | ChunkOp::Cover);
+        self.check_epoch(volume, if has_session { command.fence.epoch } else { self.epoch(volume) })
+    }
+
+    /// The eras of a volume.
+    pub fn eras_of(&self, volume: VolumeId) -> &Eras {
+        static UNCUT: Eras = Eras::UNCUT;
+        self.eras.get(&volume).unwrap_or(&UNCUT)
+    }
+
+    /// The eras of the volumes that were cut.
+    pub fn eras(&self) -> &BTreeMap<VolumeId, Eras> {
+        &self.eras
     }
 
     /// Decides about a command, and remembers its epoch and floor.
@@ -81,6 +172,7 @@ impl FenceTable {
     /// Refuses every command for the volume from now on.
     pub fn delete(&mut self, volume: VolumeId) {
         self.marks.remove(&volume);
+        self.eras.remove(&volume);
         self.deleted.insert(volume);
     }
 

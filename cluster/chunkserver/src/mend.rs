@@ -15,7 +15,7 @@
 
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
-use crate::store::{Patience, StoreError, Visit};
+use crate::store::{MapId, Patience, StoreError, Visit};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::{Group, GroupStatus, NodeId};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
@@ -126,13 +126,7 @@ impl Progress {
 
 /// Mends a block of `chunk`, and other blocks of the chunk that can be mended in the same way. Returns whether
 /// the block is sound.
-pub async fn mend(
-    shared: &Arc<Shared>,
-    group: &Group,
-    server: &ServerState,
-    id: ChunkId,
-    block: u32,
-) -> bool {
+pub async fn mend(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: MapId, block: u32) -> bool {
     let _turn = shared.mending.lock().await;
     let Some(chunk) = shared.store.visit(id).map(Arc::new) else { return false };
     // The voters include this replica, which has nothing to offer.
@@ -140,6 +134,7 @@ pub async fn mend(
         let Some(caller) = server.caller(peer) else { continue };
         let source = Peer { caller, shared, group, chunk: &chunk };
         let mended = match source.is_unknown(block).await {
+            Ok(true) if id.is_kept() => Ok(0),
             Ok(true) => source.fill(block).await,
             Ok(false) => source.match_checksum(block).await,
             Err(error) => Err(error),
@@ -195,7 +190,7 @@ pub fn is_replayed(shared: &Shared, group: &Group) -> bool {
     applied >= shared.replay_until.load(Ordering::Acquire)
 }
 
-async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: ChunkId) -> bool {
+async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: MapId) -> bool {
     let pieces = (0..CHUNK_BYTES).step_by(PIECE_BYTES as usize);
     for range in pieces.filter_map(|at| ChunkRange::new(at, PIECE_BYTES)) {
         let read = move |shared: &Shared| shared.store.read(id, range, Patience::Blocking).map(drop);
@@ -228,7 +223,7 @@ impl Peer<'_> {
     async fn match_checksum(&self, block: u32) -> Result<usize, StoreError> {
         let Some(bytes) = self.peek(block * CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES).await else { return Ok(0) };
         // If it does not match, the peer has another version of the block, or the block was written meanwhile.
-        let id = self.chunk.id();
+        let id = self.chunk.key();
         within(self.shared, move |shared| shared.store.mend(id, block, &bytes).map(usize::from)).await
     }
 

@@ -60,6 +60,10 @@ pub struct Metrics {
     pub lost_chunks: Counter,
     /// Logged commands that the fence refused.
     pub fenced: Counter,
+    /// Snapshots that were sealed for their first read.
+    pub seals: Counter,
+    /// Rollbacks that replicas have carried out.
+    pub rollbacks: Counter,
     /// Replicas on this server.
     pub copysets: Gauge,
     /// Replicas that lead.
@@ -96,6 +100,8 @@ impl Metrics {
             mended: Counter::default(),
             lost_chunks: Counter::default(),
             fenced: Counter::default(),
+            seals: Counter::default(),
+            rollbacks: Counter::default(),
             copysets: Gauge::default(),
             leaders: Gauge::default(),
             pool_files: Gauge::default(),
@@ -128,6 +134,8 @@ impl Metrics {
         registry.register("blocks_mended", "damaged blocks written again from a peer", m.mended.clone());
         registry.register("lost_chunks", "chunks with parts missing at a start", m.lost_chunks.clone());
         registry.register("fenced", "logged commands refused by the fence", m.fenced.clone());
+        registry.register("seals", "snapshots sealed for their first read", m.seals.clone());
+        registry.register("rollbacks", "rollbacks carried out by replicas", m.rollbacks.clone());
         registry.register("copysets", "replicas on this server", m.copysets.clone());
         registry.register("leaders", "replicas on this server that lead", m.leaders.clone());
         registry.register("pool_files", "space ready for use, in chunks of 16 MiB", m.pool_files.clone());

@@ -269,7 +269,7 @@ impl Scrub {
                 found.damaged += 1;
                 self.metrics.checksum_errors.inc();
                 tracing::error!(copyset = %id, chunk = %chunk.id(), block, "a block on the disk is damaged");
-                let is_mended = copyset.mend(chunk.id(), block).await || is_sound(chunk, block).await;
+                let is_mended = copyset.mend(chunk.key(), block).await || is_sound(chunk, block).await;
                 found.mended += u64::from(is_mended);
             }
         }

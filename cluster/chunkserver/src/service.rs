@@ -130,20 +130,19 @@ impl Service {
     async fn chunk_request(&self, frame: Frame, sender: &FrameSender) {
         let request = frame.request;
         let (reply, payload) = self.answer(frame).await;
-        self.metrics.request_bytes.inc_by(payload.as_ref().map_or(0, Bytes::len) as u64);
-        let payload = payload.into_iter().collect();
+        self.metrics.request_bytes.inc_by(payload.iter().map(Bytes::len).sum::<usize>() as u64);
         let frame = Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload };
         // A peer that has disconnected needs no answer.
         let _ = sender.send(frame).await;
     }
 
-    async fn answer(&self, frame: Frame) -> (Reply, Option<Bytes>) {
+    async fn answer(&self, frame: Frame) -> (Reply, Vec<Bytes>) {
         let start = Instant::now();
         let command = match decode_request(&frame.meta) {
             Ok(command) => command,
             Err(error) => {
                 tracing::warn!(%error, "chunk request could not be decoded");
-                return (Reply::failed(Fault::Invalid(Invalid::Flags)), None);
+                return (Reply::failed(Fault::Invalid(Invalid::Flags)), Vec::new());
             }
         };
         let copyset = self.copysets.get(command.copyset);
@@ -157,19 +156,22 @@ impl Service {
         };
         self.metrics.answered(command.op, result.as_ref().map(drop).map_err(|fault| *fault), start.elapsed());
         match result {
-            Ok(Outcome::Done) => (Reply::DONE, None),
-            Ok(Outcome::Data(data)) => (Reply::DONE, Some(data)),
-            Ok(Outcome::Extents(extents)) => (Reply::DONE, Some(encode_extents(&extents))),
+            Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
+            Ok(Outcome::Data(data)) => (Reply::DONE, vec![data]),
+            Ok(Outcome::Covered(cover, rest)) => {
+                (Reply::DONE, [cover, rest].into_iter().filter(|part| !part.is_empty()).collect())
+            }
+            Ok(Outcome::Extents(extents)) => (Reply::DONE, vec![encode_extents(&extents)]),
             Err(fault @ Fault::Unavailable(Unavailable::NotLeader)) => {
                 let leader_hint = copyset.and_then(|copyset| copyset.leader());
-                (Reply { result: Err(fault), leader_hint }, None)
+                (Reply { result: Err(fault), leader_hint }, Vec::new())
             }
             Err(fault) => {
                 if fault == Fault::Corrupt && command.op == ChunkOp::Read {
                     let (copyset, chunk) = (command.copyset, command.chunk);
                     tracing::error!(%copyset, %chunk, "read refused, no replica with sound data was found");
                 }
-                (Reply::failed(fault), None)
+                (Reply::failed(fault), Vec::new())
             }
         }
     }

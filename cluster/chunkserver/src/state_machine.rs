@@ -6,19 +6,19 @@
 //! was applied before).
 
 pub mod ages;
+mod applying;
 pub mod incoming;
 pub mod map_file;
 pub mod meta;
 pub mod snapshot;
 
-use crate::annex;
-use crate::command::{Command, encode_answer};
+use crate::command::encode_answer;
 use crate::fence::FenceTable;
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
 use crate::store::threads::may_wait;
 use crate::store::waits::Waiting;
-use crate::store::{Chunk, ChunkStore, Disk, Maps, Merge, Patience, StoreError, Unsynced};
+use crate::store::{Chunk, ChunkStore, Disk, MapId, Maps, Merge, StoreError, Unsynced};
 use ages::{Ages, Newest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -30,8 +30,7 @@ use spline_process::shortage::Shortage;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource, StateMachine,
 };
-use spline_types::{ChunkCommand, ChunkId, ChunkOp, ChunkRange, CopysetId, Fault, Invalid, Level};
-use std::any::Any;
+use spline_types::{CopysetId, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,8 +39,6 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Larger writes do not run on the runtime's threads, because copying them into the page cache takes too long.
-const INLINE_BYTES: usize = 128 << 10;
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
 
@@ -97,6 +94,8 @@ pub struct Shared {
     pub mending: tokio::sync::Mutex<()>,
     /// Whether an entry waits for space on a full disk. This replica should then not lead.
     pub starved: AtomicBool,
+    /// Told when maps were removed, whose slots a checkpoint would free.
+    pub freed: tokio::sync::Notify,
     /// Cancelled when the copyset stops.
     pub stop: CancellationToken,
     /// Counters of the process.
@@ -135,6 +134,7 @@ impl Shared {
             begun: AtomicU64::default(),
             mending: tokio::sync::Mutex::default(),
             starved: AtomicBool::default(),
+            freed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),
             metrics,
             ages: Mutex::new(Ages::since(index_of(durable.position), ages)),
@@ -193,7 +193,7 @@ impl Shared {
     fn record(&self, meta: &Meta) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
         if self.durable().position <= meta.position {
-            let ages = self.ages().newest(meta.maps.keys());
+            let ages = self.ages().newest(meta.living());
             self.save(meta, &mut map_file, &ages)?;
             self.set_durable(meta);
         }
@@ -206,36 +206,14 @@ impl Shared {
         &self,
         meta: &Meta,
         ages: &Ages,
-        take: impl FnOnce() -> io::Result<BTreeMap<ChunkId, Arc<Chunk>>>,
+        take: impl FnOnce() -> io::Result<BTreeMap<MapId, Arc<Chunk>>>,
     ) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
-        self.save(meta, &mut map_file, &ages.newest(meta.maps.keys()))?;
+        self.save(meta, &mut map_file, &ages.newest(meta.living()))?;
         self.set_durable(meta);
         self.store.replace(take()?);
         *self.ages() = ages.clone();
         Ok(())
-    }
-
-    /// Tries to carry out a command that has passed the fence.
-    fn carry_out(
-        &self,
-        command: &ChunkCommand,
-        payload: &[u8],
-        merge: Merge,
-        patience: Patience,
-    ) -> Result<(), StoreError> {
-        let ChunkCommand { chunk, range, .. } = *command;
-        match command.op {
-            ChunkOp::Write => self.store.write(chunk, range, payload, merge, patience),
-            ChunkOp::WriteZeroes => self.store.write_zeroes(chunk, range, merge, patience),
-            ChunkOp::Discard => self.store.discard(chunk, range, merge, patience),
-            ChunkOp::Read
-            | ChunkOp::Status
-            | ChunkOp::Peek
-            | ChunkOp::Fill
-            | ChunkOp::Cover
-            | ChunkOp::Changes => Ok(()),
-        }
     }
 }
 
@@ -249,82 +227,6 @@ impl CopysetMachine {
     /// Makes a state machine with the copyset's state.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared, staged: Arc::default() }
-    }
-
-    async fn apply_one(&self, position: LogPosition, logged: LogCommand) -> io::Result<Result<(), Fault>> {
-        let command = Command::decode(&logged.meta).map_err(|why| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("log entry is not a command: {why} position={position}"),
-            )
-        })?;
-        match command {
-            Command::Chunk(command) => {
-                let fit =
-                    command.op != ChunkOp::Write || logged.payload.len() == command.range.length() as usize;
-                if !fit || !command.op.modifies() {
-                    return Ok(Err(Fault::Invalid(Invalid::Flags)));
-                }
-                if let Err(fault) = self.fence(|fence| fence.judge(command.chunk.volume, command.fence)) {
-                    self.shared.metrics.fenced.inc();
-                    return Ok(Err(fault));
-                }
-                self.apply_chunk(position, command, logged).await.map(Ok)
-            }
-            Command::Fence { volume, epoch } => Ok(self.fence(|fence| fence.advance(volume, epoch))),
-            Command::DeleteVolume(volume) => {
-                self.fence(|fence| fence.delete(volume));
-                self.shared.store.delete_volume(volume);
-                self.shared.ages().forget(volume);
-                Ok(Ok(()))
-            }
-        }
-    }
-
-    async fn apply_chunk(
-        &self,
-        position: LogPosition,
-        command: ChunkCommand,
-        logged: LogCommand,
-    ) -> io::Result<()> {
-        // A discard of a whole empty volume must not take memory.
-        if command.op != ChunkOp::Discard || self.shared.store.has(command.chunk) {
-            self.shared.ages().note(command.chunk, command.range, position.index);
-        }
-        let payload = logged.payload;
-        let replaying = position.index <= self.shared.replay_until.load(Ordering::Acquire);
-        let merge = if replaying { self.shared.replay } else { Merge::Verified };
-        // The data of whole parts has its place already.
-        if let Some((range, parts)) = logged.apart.get()
-            && let Some(parts) = (&**parts as &dyn Any).downcast_ref::<annex::Parts>()
-        {
-            may_wait(|| self.shared.store.put_parts(command.chunk, parts.first, &parts.slots, &parts.sums))?;
-            let start = command.range.offset();
-            for rest in [0..range.start, range.end..payload.len()].into_iter().filter(|rest| !rest.is_empty())
-            {
-                let range = ChunkRange::new(start + rest.start as u32, rest.len() as u32);
-                let command = ChunkCommand { range: range.unwrap_or(command.range), ..command };
-                self.write(command, payload.slice(rest), merge).await?;
-            }
-            return Ok(());
-        }
-        self.write(command, payload, merge).await
-    }
-
-    /// Carries out a command, in place if that does not have to wait for the disk.
-    async fn write(&self, command: ChunkCommand, payload: Bytes, merge: Merge) -> io::Result<()> {
-        if payload.len() <= INLINE_BYTES {
-            match may_wait(|| self.shared.carry_out(&command, &payload, merge, Patience::Inline)) {
-                Err(StoreError::WouldBlock | StoreError::Short(_)) => {}
-                done => return Ok(done?),
-            }
-        }
-        let work = move |shared: &Shared| shared.carry_out(&command, &payload, merge, Patience::Blocking);
-        patiently(&self.shared, Work::Entry, work).await
-    }
-
-    fn fence<T>(&self, change: impl FnOnce(&mut FenceTable) -> T) -> T {
-        change(&mut self.shared.fence.write().expect("no panic under the lock"))
     }
 }
 
@@ -433,23 +335,24 @@ enum Work {
 }
 
 /// Runs `work` on a thread that may block. Tries again for as long as the machine lacks something for it.
-async fn patiently(
+async fn patiently<T: Send + 'static>(
     shared: &Arc<Shared>,
     kind: Work,
-    work: impl Fn(&Shared) -> Result<(), StoreError> + Send + Sync + 'static,
-) -> io::Result<()> {
+    work: impl Fn(&Shared) -> Result<T, StoreError> + Send + Sync + 'static,
+) -> io::Result<T> {
     let work = Arc::new(work);
     let mut waiting: Option<Waiting<'_>> = None;
     let done = loop {
         let to = Arc::clone(shared);
         let work = Arc::clone(&work);
         let tried = blocking(move || match work(&to) {
-            Err(StoreError::Short(shortage)) => relieve(&to, kind, shortage).map(|()| Some(shortage)),
-            done => Ok(done.map(|()| None)?),
+            Err(StoreError::Short(shortage)) => relieve(&to, kind, shortage).map(|()| Err(shortage)),
+            done => Ok(Ok(done?)),
         });
         let shortage = match tried.await {
-            Ok(Some(shortage)) => shortage,
-            done => break done.map(drop),
+            Ok(Err(shortage)) => shortage,
+            Ok(Ok(done)) => break Ok(done),
+            Err(error) => break Err(error),
         };
         if waiting.as_ref().is_none_or(|waiting| waiting.shortage() != shortage) {
             waiting = Some(shared.store.disk().waits.enter(shortage));

@@ -3,7 +3,7 @@
 //! Called by the state machine and the copysets. Must never know: the log, the network, who asks.
 //!
 //! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) → [`chunk`] (its
-//! [`map`] says which slot has each part) → [`slabs`] (which slots are free) → [`slab`] (the format of a file) →
+//! [`map`] says which slot has each part, its [`history`] for which snapshots) → [`slabs`] (which slots are free) → [`slab`] (the format of a file) →
 //! [`block_io`]. [`waits`] logs when work waits because the machine lacks something. [`threads`] keeps the runtime
 //! responsive while some of its threads wait for the disk.
 //!
@@ -13,6 +13,7 @@ pub mod block_io;
 pub mod checksum;
 pub mod chunk;
 pub mod chunk_store;
+pub mod history;
 pub mod map;
 pub mod slab;
 pub mod slabs;
@@ -21,11 +22,12 @@ pub mod waits;
 
 pub use chunk::{Chunk, Merge};
 pub use chunk_store::{ChunkStore, Maps, Unsynced};
+pub use history::MapId;
 pub use slabs::{Reservation, Slabs};
 
 use prometheus_client::metrics::counter::Counter;
 use spline_process::shortage::Shortage;
-use spline_types::{ChunkId, ClusterLevel};
+use spline_types::ClusterLevel;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -59,8 +61,8 @@ pub enum StoreError {
     /// The data does not match its checksum.
     #[error("block does not match its checksum: chunk={chunk} block={block}")]
     Corrupt {
-        /// The chunk.
-        chunk: ChunkId,
+        /// The chunk's map that has the block.
+        chunk: MapId,
         /// The block.
         block: u32,
     },
@@ -94,6 +96,10 @@ pub struct Disk {
     pub slabs: Arc<Slabs>,
     /// Counts blocks that did not match their checksum.
     pub damaged: Counter,
+    /// Counts maps that were kept for snapshots.
+    pub kept_maps: Counter,
+    /// Counts kept maps that were dropped, because their snapshots are dead.
+    pub dropped_maps: Counter,
     /// The cluster's level, which decides in which versions files are written.
     pub level: ClusterLevel,
     /// Chunks with checksums in memory.
@@ -150,6 +156,8 @@ impl Disk {
         let disk = Arc::new(Self {
             slabs,
             damaged,
+            kept_maps: Counter::default(),
+            dropped_maps: Counter::default(),
             level,
             cached: Mutex::default(),
             limit: limit.max(LIMIT_MIN),

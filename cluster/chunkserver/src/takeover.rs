@@ -110,7 +110,7 @@ fn take_replica(
             Err(error) => return Err(error).with_context(|| format!("path={}", file.display())),
         };
         if !map.is_empty() {
-            meta.maps.insert(id, Arc::new(map));
+            meta.maps.insert(id.into(), Arc::new(map));
         }
     }
     Ok(meta.save(dir, copyset, level)?)

@@ -430,6 +430,14 @@ impl Group {
         checkpoint(&self.member, Purge::All).await
     }
 
+    /// Makes a checkpoint now and keeps the log, so that a follower that is away needs no snapshot because of it.
+    ///
+    /// # Errors
+    /// As [`Group::checkpoint`].
+    pub async fn save(&self) -> Result<(), RaftError> {
+        checkpoint(&self.member, Purge::Usual(u64::MAX)).await
+    }
+
     /// Whether an entry of this replica's log has turned out to be damaged. The replica then stops, and must be replaced.
     pub fn is_damaged(&self) -> bool {
         self.member.log.is_damaged()

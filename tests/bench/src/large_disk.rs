@@ -73,7 +73,7 @@ impl Layout {
             for index in (number..self.slabs * SLAB_SLOTS / STEP).step_by(COPYSETS as usize) {
                 let mut map = Map::default();
                 (0..PARTS).for_each(|part| map.put(part, self.slot(index * STEP + part as u32), u16::MAX));
-                meta.maps.insert(ChunkId { volume, index: ChunkIndex::new(index) }, Arc::new(map));
+                meta.maps.insert(ChunkId { volume, index: ChunkIndex::new(index) }.into(), Arc::new(map));
             }
             meta.save(&dir, copyset, Level::newest())?;
         }

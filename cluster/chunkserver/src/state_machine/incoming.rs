@@ -12,7 +12,7 @@
 
 use super::meta::{checked, put_maps, put_position, replace_file, take_maps, take_position};
 use crate::store::checksum::crc32c;
-use crate::store::{Chunk, ChunkStore, Maps};
+use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
 use spline_raft::LogPosition;
 use spline_types::{ChunkId, CopysetId, Level, Versions};
@@ -72,7 +72,7 @@ pub struct Incoming {
     transfer: u64,
     /// The position that its snapshot covers.
     position: Option<LogPosition>,
-    chunks: BTreeMap<ChunkId, Arc<Chunk>>,
+    chunks: BTreeMap<MapId, Arc<Chunk>>,
     /// Chunks that have arrived since the file was written.
     unsaved: usize,
     has_file: bool,
@@ -148,19 +148,19 @@ impl Incoming {
 
     /// Returns a chunk that has arrived, at least in part.
     pub fn get(&self, id: ChunkId) -> Option<&Arc<Chunk>> {
-        self.chunks.get(&id)
+        self.chunks.get(&id.into())
     }
 
     /// Adds a chunk, or replaces it.
     pub fn put(&mut self, chunk: Arc<Chunk>, store: &ChunkStore) {
-        if let Some(before) = self.chunks.insert(chunk.id(), chunk) {
+        if let Some(before) = self.chunks.insert(chunk.key(), chunk) {
             store.drop_spare(&before);
         }
     }
 
     /// Gives up all other chunks.
     pub fn keep_only(&mut self, wanted: &BTreeSet<ChunkId>, store: &ChunkStore) {
-        let gone = self.chunks.extract_if(.., |id, _| !wanted.contains(id));
+        let gone = self.chunks.extract_if(.., |id, _| !wanted.contains(&id.chunk));
         gone.for_each(|(_, chunk)| store.drop_spare(&chunk));
     }
 
@@ -211,7 +211,7 @@ impl Incoming {
     ///
     /// # Errors
     /// If the file can not be deleted.
-    pub fn take(&mut self, dir: &Path) -> io::Result<BTreeMap<ChunkId, Arc<Chunk>>> {
+    pub fn take(&mut self, dir: &Path) -> io::Result<BTreeMap<MapId, Arc<Chunk>>> {
         self.begin(None, dir)?;
         Ok(std::mem::take(&mut self.chunks))
     }
@@ -249,7 +249,7 @@ mod tests {
         map.put(0, Slot(6), 3);
         let id = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };
         let position = Some(LogPosition { term: 2, node: 3, index: 4 });
-        let arriving = Arriving { position, maps: Maps::from([(id, Arc::new(map))]) };
+        let arriving = Arriving { position, maps: Maps::from([(id.into(), Arc::new(map))]) };
         let bytes = encode(&arriving, CopysetId::new(5), Level::FIRST);
         let start = b"SPLCSINC\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\
                       \x01\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\x01";

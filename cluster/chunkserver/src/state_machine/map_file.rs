@@ -8,15 +8,16 @@
 //!
 //! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset u32 | file number u64 | changed
 //! chunks as in the checkpoint | count u32, (volume u64, index u32)* of removed chunks | count u32, (volume u64, index u32, log
-//! index u64)* of chunks whose [age](super::ages) has changed | crc32c u32 from the magic on. Zeros fill it
+//! index u64)* of chunks whose [age](super::ages) has changed | from version 2 on count u32, (volume u64, index u32, end u64)* of
+//! removed kept maps | crc32c u32 from the magic on. Zeros fill it
 //! up to a multiple of 4096 bytes, so that no sector is written twice.
 
 use super::ages::Newest;
 use super::meta::{checked, put_chunk, put_count, put_maps, take_chunk, take_count, take_maps};
-use crate::store::Maps;
 use crate::store::checksum::crc32c;
+use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut};
-use spline_types::{CopysetId, Level, Versions};
+use spline_types::{CopysetId, Era, Level, Versions};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -25,7 +26,8 @@ use std::sync::Arc;
 
 /// Versions of a record.
 const VERSIONS: Versions = Versions::new(&[
-    (1, Level::FIRST), // changed and removed chunks
+    (2, Level::SNAPSHOTS), // removed kept maps
+    (1, Level::FIRST),     // changed and removed chunks
 ]);
 const MAGIC: &[u8; 8] = b"SPLCSMAP";
 const NAME: &str = "maps-";
@@ -128,18 +130,24 @@ impl MapFile {
         while !rest.is_empty() {
             let mut record = rest;
             let length = take_count(&mut record, 1)?;
-            let (_, mut body) = checked(&record[..length], MAGIC, &VERSIONS)?;
+            let (version, mut body) = checked(&record[..length], MAGIC, &VERSIONS)?;
             if (body.try_get_u32_le(), body.try_get_u64_le()) != (Ok(copyset.get()), Ok(self.prefix.number)) {
                 return Err("a record belongs to another file".into());
             }
             self.maps.extend(take_maps(&mut body)?);
             for _ in 0..take_count(&mut body, 12)? {
                 let id = take_chunk(&mut body)?;
-                self.maps.remove(&id);
+                self.maps.remove(&id.into());
                 self.ages.remove(&id);
             }
             for _ in 0..take_count(&mut body, 20)? {
                 self.ages.insert(take_chunk(&mut body)?, body.get_u64_le());
+            }
+            if version >= 2 {
+                for _ in 0..take_count(&mut body, 20)? {
+                    self.maps
+                        .remove(&MapId { chunk: take_chunk(&mut body)?, until: Era::new(body.get_u64_le()) });
+                }
             }
             let filled = (4 + length).next_multiple_of(RECORD_STEP);
             rest = rest.get(filled..).ok_or("too short")?;
@@ -164,20 +172,30 @@ fn encode(
     number: u64,
     level: Level,
 ) -> Vec<u8> {
+    let gone = before.maps.keys().copied().filter(|id| !after.contains_key(id));
+    let (dropped, removed): (Vec<_>, Vec<_>) = gone.partition(|id| id.is_kept());
+    // The log may bring snapshots before the heartbeat tells their level.
+    let level = if dropped.is_empty() { level } else { level.max(Level::SNAPSHOTS) };
     let mut body = MAGIC.to_vec();
     body.put_u32_le(VERSIONS.at(level));
     body.put_u32_le(copyset.get());
     body.put_u64_le(number);
     let changed = after.iter().filter(|(id, map)| before.maps.get(id) != Some(map));
     put_maps(&mut body, &changed.map(|(id, map)| (*id, Arc::clone(map))).collect());
-    let removed: Vec<_> = before.maps.keys().filter(|id| !after.contains_key(id)).collect();
     put_count(&mut body, removed.len());
-    removed.into_iter().for_each(|id| put_chunk(&mut body, *id));
+    removed.into_iter().for_each(|id| put_chunk(&mut body, id.chunk));
     let aged: Vec<_> = ages.iter().filter(|(id, age)| before.ages.get(id) != Some(age)).collect();
     put_count(&mut body, aged.len());
     for (id, age) in aged {
         put_chunk(&mut body, *id);
         body.put_u64_le(*age);
+    }
+    if level >= Level::SNAPSHOTS {
+        put_count(&mut body, dropped.len());
+        for id in dropped {
+            put_chunk(&mut body, id.chunk);
+            body.put_u64_le(id.until.get());
+        }
     }
     body.put_u32_le(crc32c(&body));
     let mut record = Vec::new();
@@ -195,10 +213,10 @@ mod tests {
 
     const COPYSET: CopysetId = CopysetId::new(5);
 
-    fn chunk(index: u32, slot: u32) -> (ChunkId, Arc<Map>) {
+    fn chunk(index: u32, slot: u32) -> (MapId, Arc<Map>) {
         let mut map = Map::default();
         map.put(0, Slot(slot), 1);
-        (ChunkId { volume: VolumeId::new(2), index: ChunkIndex::new(index) }, Arc::new(map))
+        (ChunkId { volume: VolumeId::new(2), index: ChunkIndex::new(index) }.into(), Arc::new(map))
     }
 
     #[test]
@@ -234,10 +252,28 @@ mod tests {
     }
 
     #[test]
+    fn golden_record_of_version_2() {
+        let maps = Maps::from([(MapId { until: Era::new(4), ..chunk(7, 1).0 }, Arc::default())]);
+        let mut file = MapFile { maps, prefix: Prefix { number: 3, bytes: 4096 }, ..MapFile::default() };
+        let record = encode(&file, &Maps::new(), &Newest::new(), COPYSET, 3, Level::MANAGED);
+        assert_eq!(
+            record[12..64],
+            *[2, 5, 3, 0, 0, 0, 0, 1, 2, 0, 7, 4, 0].map(u32::to_le_bytes).as_flattened()
+        );
+        assert_eq!((file.decode(&record, COPYSET), file.maps.len()), (Ok(()), 0));
+    }
+
+    #[test]
     fn golden_record_and_its_damage() {
         let before = MapFile { maps: Maps::from([chunk(7, 1)]), ..MapFile::default() };
-        let record =
-            encode(&before, &Maps::new(), &Newest::from([(chunk(8, 1).0, 9)]), COPYSET, 3, Level::FIRST);
+        let record = encode(
+            &before,
+            &Maps::new(),
+            &Newest::from([(chunk(8, 1).0.chunk, 9)]),
+            COPYSET,
+            3,
+            Level::FIRST,
+        );
         let golden = b"\x48\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0\
             \x01\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0";
         assert_eq!(record, [&golden[..], &crc32c(&golden[4..]).to_le_bytes(), &[0; 4020]].concat());

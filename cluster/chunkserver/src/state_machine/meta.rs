@@ -16,19 +16,22 @@
 //! an even tag, and skips unknown ones with an odd tag. Tag 1: the boot id of the machine. Tag 2: the chunks, count u32,
 //! (volume u64, index u32, map as in [`crate::store::map`])*. Tag 4, instead of tag 2: the part of a
 //! [map file](super::map_file) that has the chunks, number u64 | bytes u64. A running replica writes tag 4.
+//! Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume was cut: count u32, (volume u64, era u64, first era that the
+//! list does not know u64, count u32, (living snapshot u64)*)*.
 //!
 //! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::takeover`] reads them.
 
 use super::ages::Newest;
 use super::map_file::{MapFile, Prefix};
+use crate::fence::eras::{Eras, Living};
 use crate::fence::{FenceTable, Mark};
-use crate::store::Maps;
 use crate::store::checksum::crc32c;
 use crate::store::map::Map;
 use crate::store::threads::will_wait;
+use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::LogPosition;
-use spline_types::{ChunkId, ChunkIndex, CopysetId, Epoch, Level, Seq, Versions, VolumeId};
+use spline_types::{ChunkId, ChunkIndex, CopysetId, Epoch, Era, Level, Seq, Versions, VolumeId};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -48,6 +51,10 @@ const BOOT: u32 = 1;
 const CHUNKS: u32 = 2;
 /// Tag of the section that names a map file.
 const MAP_FILE: u32 = 4;
+/// Tag of the section with eras and living snapshots.
+const ERAS: u32 = 6;
+/// Marks a kept map. No map begins with this byte.
+const KEPT: u8 = 0x80;
 /// Name of the file in the copyset's directory.
 pub const FILE_NAME: &str = "checkpoint";
 
@@ -96,6 +103,11 @@ pub fn boot_id() -> Bytes {
 }
 
 impl Meta {
+    /// The chunks that have a living map.
+    pub fn living(&self) -> impl Iterator<Item = &ChunkId> {
+        self.maps.keys().filter(|id| !id.is_kept()).map(|id| &id.chunk)
+    }
+
     /// Encodes the file in the version of `level`.
     pub fn encode(&self, copyset: CopysetId, level: Level) -> Vec<u8> {
         let mut chunks = Vec::new();
@@ -114,7 +126,12 @@ impl Meta {
         out.put_slice(&self.membership);
         put_fence(&mut out, &self.fence);
 
-        let sections = [(BOOT, &self.boot[..]), maps];
+        let mut eras = Vec::new();
+        let mut sections = vec![(BOOT, &self.boot[..]), maps];
+        if !self.fence.eras().is_empty() {
+            put_eras(&mut eras, &self.fence);
+            sections.push((ERAS, &eras));
+        }
         put_count(&mut out, sections.len());
         for (tag, content) in sections {
             out.put_u32_le(tag);
@@ -185,6 +202,7 @@ impl Meta {
             match tag {
                 BOOT => self.boot = Bytes::copy_from_slice(section),
                 CHUNKS => self.maps = take_maps(&mut section)?,
+                ERAS => take_eras(&mut section, &mut self.fence)?,
                 MAP_FILE => {
                     let mut number = || section.try_get_u64_le().map_err(|_| "too short");
                     prefix = Prefix { number: number()?, bytes: number()? };
@@ -284,7 +302,7 @@ pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     })
 }
 
-/// Appends a fence.
+/// Appends a fence, without its eras.
 pub fn put_fence(out: &mut Vec<u8>, fence: &FenceTable) {
     put_count(out, fence.marks().len());
     for (volume, mark) in fence.marks() {
@@ -316,11 +334,39 @@ pub fn take_fence(body: &mut &[u8]) -> Result<FenceTable, String> {
     Ok(FenceTable::restore(marks, deleted))
 }
 
+/// Appends the eras of a fence.
+pub fn put_eras(out: &mut Vec<u8>, fence: &FenceTable) {
+    put_count(out, fence.eras().len());
+    for (volume, Eras { era, living }) in fence.eras() {
+        [volume.get(), era.get(), living.before.get()].into_iter().for_each(|number| out.put_u64_le(number));
+        put_count(out, living.eras.len());
+        living.eras.iter().for_each(|era| out.put_u64_le(era.get()));
+    }
+}
+
+/// Takes eras from the front of `body`, and adds them to a fence.
+///
+/// # Errors
+/// If there are too few bytes.
+pub fn take_eras(body: &mut &[u8], fence: &mut FenceTable) -> Result<(), String> {
+    for _ in 0..take_count(body, 28)? {
+        let mut number = || body.try_get_u64_le().map_err(|_| "too short");
+        let (volume, era, before) = (VolumeId::new(number()?), Era::new(number()?), Era::new(number()?));
+        let eras = (0..take_count(body, 8)?).map(|_| Era::new(body.get_u64_le())).collect();
+        fence.restore_eras(volume, Eras { era, living: Living { before, eras } });
+    }
+    Ok(())
+}
+
 /// Appends chunks with their maps.
 pub fn put_maps(out: &mut Vec<u8>, maps: &Maps) {
     put_count(out, maps.len());
     for (id, map) in maps {
-        put_chunk(out, *id);
+        put_chunk(out, id.chunk);
+        if id.is_kept() {
+            out.put_u8(KEPT);
+            out.put_u64_le(id.until.get());
+        }
         map.encode(out);
     }
 }
@@ -330,8 +376,16 @@ pub fn put_maps(out: &mut Vec<u8>, maps: &Maps) {
 /// # Errors
 /// If they are not valid.
 pub fn take_maps(body: &mut &[u8]) -> Result<Maps, String> {
-    let count = take_count(body, 13)?;
-    (0..count).map(|_| Ok((take_chunk(body)?, Arc::new(Map::decode(body)?)))).collect()
+    let mut maps = Maps::new();
+    for _ in 0..take_count(body, 13)? {
+        let mut id = MapId::from(take_chunk(body)?);
+        if body.first() == Some(&KEPT) {
+            body.advance(1);
+            id.until = Era::new(body.try_get_u64_le().map_err(|_| "too short")?);
+        }
+        maps.insert(id, Arc::new(Map::decode(body)?));
+    }
+    Ok(maps)
 }
 
 /// Appends the number of elements that follow.
@@ -385,7 +439,7 @@ mod tests {
         map.put(0, Slot(6), 3);
         let position = Some(LogPosition { term: 1, node: 2, index: 3 });
         let (membership, boot) = (Bytes::from_static(b"mm"), Bytes::from_static(b"boot"));
-        Meta { position, membership, fence, maps: Maps::from([(ID, Arc::new(map))]), boot }
+        Meta { position, membership, fence, maps: Maps::from([(ID.into(), Arc::new(map))]), boot }
     }
 
     /// The bytes between the version and the chunks or sections.
@@ -437,6 +491,27 @@ mod tests {
         assert_eq!(bytes, sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]));
         assert_eq!(Meta::decode(&bytes, CopysetId::new(5)), Ok((meta(), Prefix::default())));
         assert!(Meta::decode_older(&bytes, CopysetId::new(5)).is_err());
+    }
+
+    #[test]
+    fn golden_bytes_of_eras_and_kept_maps() {
+        let mut meta =
+            Meta { maps: [(MapId { chunk: ID, until: Era::new(4) }, Arc::default())].into(), ..meta() };
+        meta.fence.enter(ID.volume, Era::new(6));
+        meta.fence.narrow(ID.volume, Era::new(5), &[Era::new(3)]);
+        let golden = sealed(&[
+            b"SPLCSMET\x03\0\0\0",
+            &head(),
+            b"\x03\0\0\0\x01\0\0\0\x04\0\0\0boot\x02\0\0\0\x3a\0\0\0",
+            &CHUNK,
+            b"\x80\x04\0\0\0\0\0\0\0",
+            &[0; 33],
+            b"\x06\0\0\0\x28\0\0\0\x01\0\0\0",
+            [7, 6, 5].map(u64::to_le_bytes).as_flattened(),
+            b"\x01\0\0\0\x03\0\0\0\0\0\0\0",
+        ]);
+        assert_eq!(meta.encode(CopysetId::new(5), Level::FIRST), golden);
+        assert_eq!(Meta::decode(&golden, CopysetId::new(5)), Ok((meta, Prefix::default())));
     }
 
     #[test]

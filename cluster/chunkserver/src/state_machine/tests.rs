@@ -1,14 +1,15 @@
 //! The state machine without raft: commands applied, checkpoints made, restarts, copies to another server.
 
 use super::*;
-use crate::command::decode_answer;
-use crate::store::Disk;
+use crate::command::{Command, decode_answer};
 use crate::store::map::Start;
 use crate::store::slabs::tests::opened;
+use crate::store::{Disk, Patience};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_types::{
-    ChunkId, ChunkIndex, ChunkRange, ClusterLevel, Epoch, FenceTag, Seq, Unavailable, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ClusterLevel, Epoch, Fault, FenceTag, Seq,
+    Unavailable, VolumeId,
 };
 use std::path::Path;
 

@@ -29,11 +29,12 @@ mod sums;
 mod writing;
 
 use super::checksum;
+use super::history::{History, MapId};
 use super::map::{Map, PART_BLOCKS, Parts, Place, Run, Slot, Start, part_of, parts_of};
 use super::slabs::Slabs;
 use super::{Patience, StoreError, block_io};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
-use spline_types::{ChunkId, ChunkRange, Extent};
+use spline_types::{ChunkId, ChunkRange, Era, Extent};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -44,6 +45,7 @@ use sums::Sums;
 
 pub use copying::Blocks;
 pub use writing::Damaged;
+pub(super) use writing::partial_blocks;
 
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 
@@ -99,6 +101,8 @@ struct State {
 /// A chunk.
 pub struct Chunk {
     id: ChunkId,
+    /// As [`MapId::until`].
+    until: Era,
     slabs: Arc<Slabs>,
     changes: Arc<Changes>,
     state: RwLock<State>,
@@ -110,7 +114,8 @@ pub struct Chunk {
 
 impl Chunk {
     /// Makes a chunk from its map, whose slots have a name for it.
-    pub fn new(id: ChunkId, map: Arc<Map>, slabs: &Arc<Slabs>, changes: &Arc<Changes>) -> Self {
+    pub fn new(id: impl Into<MapId>, map: Arc<Map>, slabs: &Arc<Slabs>, changes: &Arc<Changes>) -> Self {
+        let MapId { chunk: id, until } = id.into();
         let state = State {
             map,
             sums: Sums::default(),
@@ -122,6 +127,7 @@ impl Chunk {
         };
         Self {
             id,
+            until,
             slabs: Arc::clone(slabs),
             changes: Arc::clone(changes),
             state: RwLock::new(state),
@@ -156,7 +162,7 @@ impl Chunk {
         let state = self.with_sums(&blocks, patience)?;
         match self.read_runs(&state.map.runs(blocks.clone()), &blocks, state.sums.of(&blocks), patience)? {
             Ok(data) => Ok(cut(data, range, &blocks)),
-            Err(block) => Err(StoreError::Corrupt { chunk: self.id, block }),
+            Err(block) => Err(StoreError::Corrupt { chunk: self.key(), block }),
         }
     }
 
@@ -244,13 +250,47 @@ impl Chunk {
         self.shared().map.taken()
     }
 
-    /// Returns how many more slots a write of this range needs.
+    /// Which of the chunk's maps this is.
+    pub fn key(&self) -> MapId {
+        MapId { chunk: self.id, until: self.until }
+    }
+
+    /// The map as it is now. While it is held, the next change copies it.
+    pub fn map(&self) -> Arc<Map> {
+        Arc::clone(&self.shared().map)
+    }
+
+    /// As [`Chunk::map`].
     ///
     /// # Errors
     /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
-    pub fn missing(&self, range: ChunkRange, patience: Patience) -> Result<usize, StoreError> {
-        let state = self.shared_within(patience)?;
-        Ok(parts_of(&blocks_of(range)).filter(|part| state.map.blocks(*part) == 0).count())
+    pub fn map_within(&self, patience: Patience) -> Result<Arc<Map>, StoreError> {
+        Ok(Arc::clone(&self.shared_within(patience)?.map))
+    }
+
+    /// Replaces eras and cover.
+    pub fn set_history(&self, history: History) {
+        Arc::make_mut(&mut self.exclusive().map).history = history;
+    }
+
+    /// Notes that the map changes in `era`, and which range will read otherwise, if any.
+    pub(super) fn enter_era(&self, era: Era, range: Option<ChunkRange>) {
+        let map = &mut self.exclusive().map;
+        let changed = range.map_or(map.history.changed, |range| map.history.marked(range, era));
+        if (map.history.since, map.history.changed) != (era, changed) {
+            let history = &mut Arc::make_mut(map).history;
+            (history.since, history.changed) = (era, changed);
+        }
+    }
+
+    /// Makes the blocks of a range the chunk's own.
+    pub(super) fn cover(&self, range: ChunkRange) {
+        let map = &mut self.exclusive().map;
+        if !map.history.covers(range)
+            && let Some(cover) = &mut Arc::make_mut(map).history.cover
+        {
+            cover.add(range);
+        }
     }
 
     /// Returns the map as it is now, for a checkpoint that begins, and whether the checkpoint must write the checksums.
@@ -274,11 +314,11 @@ impl Chunk {
     ///
     /// # Errors
     /// If the checksums can not be written.
-    pub fn fork(&self, changes: &Arc<Changes>) -> io::Result<Self> {
+    pub fn fork(&self, id: MapId, changes: &Arc<Changes>) -> io::Result<Self> {
         let mut state = self.exclusive();
         self.save_sums(&mut state)?;
         self.slabs.add_names(state.map.slots().map(|(_, slot)| slot));
-        Ok(Self::new(self.id, Arc::clone(&state.map), &self.slabs, changes))
+        Ok(Self::new(id, Arc::clone(&state.map), &self.slabs, changes))
     }
 
     /// Whether there are blocks that match no checksum, and that a later log entry may still explain.

@@ -2,15 +2,26 @@
 //!
 //! Called by the state machine (writes, one at a time) and the copyset (reads, many at once). Must not know: the log.
 //!
-//! A chunk that does not exist reads as zeros. A chunk without any block does not exist. If a slab is missing at the start,
+//! A chunk that does not exist reads as zeros. A chunk without blocks and cover does not exist. If a slab is missing at the start,
 //! the parts that were in it are lost: their blocks count as damaged until they are written or filled from a peer.
+//!
+//! A chunk has a living map, and those that are kept for snapshots ([`keeping`]). A logged change begins in [`changing`], a read in
+//! [`views`]. [`space`] counts slots.
+
+mod changing;
+mod keeping;
+mod space;
+mod views;
+
+pub use changing::{Change, Placed};
+pub use space::Need;
 
 use super::chunk::{Changes, Chunk, Damaged, Merge};
+use super::history::MapId;
 use super::map::{Map, Slot};
-use super::slab::SLOT_BYTES;
 use super::{Disk, Patience, StoreError, Visit};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
-use spline_types::{ChunkId, ChunkRange, CopysetId, Extent, VolumeId};
+use spline_types::{ChunkId, ChunkIndex, ChunkRange, CopysetId, Era, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -21,9 +32,9 @@ static ZEROS: [u8; ZEROS_STEP as usize] = [0; ZEROS_STEP as usize];
 const _: () = assert!(ZEROS_STEP.is_multiple_of(CHUNK_BLOCK_BYTES));
 
 /// The maps of all chunks of a copyset at one point in time.
-pub type Maps = BTreeMap<ChunkId, Arc<Map>>;
+pub type Maps = BTreeMap<MapId, Arc<Map>>;
 
-type Chunks = BTreeMap<ChunkId, Arc<Chunk>>;
+type Chunks = BTreeMap<MapId, Arc<Chunk>>;
 
 /// The chunks of one copyset.
 pub struct ChunkStore {
@@ -33,6 +44,7 @@ pub struct ChunkStore {
     chunks: RwLock<Chunks>,
     /// Held while the content of a chunk changes, and while a checkpoint begins.
     turn: Mutex<()>,
+    counted: Mutex<BTreeMap<ChunkId, space::Counted>>,
 }
 
 /// What a checkpoint must make durable, captured by [`ChunkStore::unsynced`].
@@ -81,11 +93,11 @@ impl ChunkStore {
     /// Makes the chunks of the last checkpoint, whose maps have claimed their slots.
     pub fn new(disk: Arc<Disk>, copyset: CopysetId, maps: &Maps) -> Self {
         let changes = Arc::default();
-        let chunk = |(id, map): (&ChunkId, &Arc<Map>)| {
+        let chunk = |(id, map): (&MapId, &Arc<Map>)| {
             (*id, Arc::new(Chunk::new(*id, Arc::clone(map), &disk.slabs, &changes)))
         };
         let chunks = RwLock::new(maps.iter().map(chunk).collect());
-        Self { disk, copyset, changes, chunks, turn: Mutex::default() }
+        Self { disk, copyset, changes, chunks, turn: Mutex::default(), counted: Mutex::default() }
     }
 
     /// Keeps the content of all chunks as it is until the result is dropped.
@@ -94,7 +106,7 @@ impl ChunkStore {
     }
 
     /// Makes a chunk that does not belong to the store. The slots in `map` have a name for it.
-    pub fn chunk(&self, id: ChunkId, map: Arc<Map>) -> Arc<Chunk> {
+    pub fn chunk(&self, id: impl Into<MapId>, map: Arc<Map>) -> Arc<Chunk> {
         Arc::new(Chunk::new(id, map, &self.disk.slabs, &self.changes))
     }
 
@@ -103,50 +115,74 @@ impl ChunkStore {
     /// # Errors
     /// If the checksums can not be written.
     pub fn fork(&self, chunk: &Chunk) -> io::Result<Arc<Chunk>> {
-        chunk.fork(&self.changes).map(Arc::new)
+        self.fork_as(chunk, chunk.key())
+    }
+
+    /// As [`ChunkStore::fork`], for another map of the same chunk.
+    ///
+    /// # Errors
+    /// If the checksums can not be written.
+    pub fn fork_as(&self, chunk: &Chunk, id: MapId) -> io::Result<Arc<Chunk>> {
+        chunk.fork(id, &self.changes).map(Arc::new)
     }
 
     /// Whether the chunk exists.
-    pub fn has(&self, id: ChunkId) -> bool {
-        self.shared().contains_key(&id)
+    pub fn has(&self, id: impl Into<MapId>) -> bool {
+        self.shared().contains_key(&id.into())
     }
 
-    /// Returns all chunks that exist.
+    /// Returns all chunks that have a living map.
     pub fn present(&self) -> Vec<ChunkId> {
+        self.shared().keys().filter(|id| !id.is_kept()).map(|id| id.chunk).collect()
+    }
+
+    /// Returns all maps, also the kept ones.
+    pub fn keys(&self) -> Vec<MapId> {
         self.shared().keys().copied().collect()
     }
 
-    /// Returns the chunks of which parts are lost.
-    pub fn lost(&self) -> Vec<ChunkId> {
-        self.shared().values().filter(|chunk| chunk.has_lost()).map(|chunk| chunk.id()).collect()
+    /// Returns the chunks of a volume that have any map.
+    pub fn chunks_of(&self, volume: VolumeId) -> BTreeSet<ChunkId> {
+        self.of_volume(volume).iter().map(|chunk| chunk.id()).collect()
     }
 
-    /// Returns the bytes on disk by volume.
-    pub fn usage(&self) -> Vec<(VolumeId, u64)> {
-        let mut usage = BTreeMap::<VolumeId, u64>::new();
-        for (id, chunk) in &*self.shared() {
-            *usage.entry(id.volume).or_default() += u64::from(chunk.parts()) * SLOT_BYTES;
-        }
-        usage.into_iter().collect()
+    /// Returns the maps of which parts are lost.
+    pub fn lost(&self) -> Vec<MapId> {
+        self.shared().values().filter(|chunk| chunk.has_lost()).map(|chunk| chunk.key()).collect()
     }
 
-    /// Returns how many slots a write of this range needs beyond those that the chunk has.
-    ///
-    /// # Errors
-    /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
-    pub fn missing(&self, id: ChunkId, range: ChunkRange, patience: Patience) -> Result<usize, StoreError> {
-        let chunk = self.shared().get(&id).cloned();
-        chunk.unwrap_or_else(|| self.chunk(id, Arc::default())).missing(range, patience)
+    /// Returns how many names of slots the next checkpoint ends.
+    pub fn ending(&self) -> usize {
+        self.changes.left.lock().expect("no panic under the lock").len()
     }
 
     /// Reads a range.
     ///
     /// # Errors
     /// As [`Chunk::read`].
-    pub fn read(&self, id: ChunkId, range: ChunkRange, patience: Patience) -> Result<Vec<u8>, StoreError> {
-        let Some(chunk) = self.get(id) else { return Ok(vec![0; range.length() as usize]) };
+    pub fn read(
+        &self,
+        id: impl Into<MapId>,
+        range: ChunkRange,
+        patience: Patience,
+    ) -> Result<Vec<u8>, StoreError> {
+        self.read_from(self.find(id.into()).as_ref(), range, patience)
+    }
+
+    /// Reads a range of a chunk that was looked up before.
+    ///
+    /// # Errors
+    /// As [`Chunk::read`].
+    pub fn read_from(
+        &self,
+        chunk: Option<&Arc<Chunk>>,
+        range: ChunkRange,
+        patience: Patience,
+    ) -> Result<Vec<u8>, StoreError> {
+        let Some(chunk) = chunk else { return Ok(vec![0; range.length() as usize]) };
+        self.disk.note_use(chunk);
         let read = chunk.read(range, patience);
-        if let Err(StoreError::Corrupt { block, .. }) = &read {
+        if let Err(StoreError::Corrupt { block, chunk: id }) = &read {
             self.disk.damaged.inc();
             tracing::error!(chunk = %id, block, copyset = %self.copyset, "block is damaged, this replica does not serve it");
         }
@@ -157,7 +193,7 @@ impl ChunkStore {
     ///
     /// # Errors
     /// `Io`.
-    pub fn mend(&self, id: ChunkId, block: u32, bytes: &[u8]) -> Result<bool, StoreError> {
+    pub fn mend(&self, id: impl Into<MapId>, block: u32, bytes: &[u8]) -> Result<bool, StoreError> {
         self.visit(id).map_or(Ok(false), |chunk| chunk.mend(block, bytes))
     }
 
@@ -168,16 +204,10 @@ impl ChunkStore {
     pub fn fill_unknown(&self, chunk: &Chunk, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
         let _still = self.still();
         let filled = chunk.fill_unknown(first, bytes)?;
-        self.remove_if_empty(chunk);
-        Ok(filled)
-    }
-
-    /// Returns the allocation of a range.
-    pub fn extents(&self, id: ChunkId, range: ChunkRange) -> Vec<Extent> {
-        match self.get(id) {
-            Some(chunk) => chunk.extents(range),
-            None => vec![Extent { length: u64::from(range.length()), hole: true, zero: true }],
+        if filled > 0 {
+            self.remove_if_empty(chunk);
         }
+        Ok(filled)
     }
 
     /// Writes `payload` at `range`. The chunk is created if it does not exist.
@@ -248,32 +278,34 @@ impl ChunkStore {
         merge: Merge,
         patience: Patience,
     ) -> Result<(), StoreError> {
-        if range == ChunkRange::whole() {
+        let Some(chunk) = self.find(id.into()) else { return Ok(()) };
+        if range == ChunkRange::whole() && chunk.map().history.cover.is_none() {
             self.remove(id);
-            return Ok(());
-        }
-        if !self.has(id) {
             return Ok(());
         }
         self.change(id, |chunk| chunk.discard(range, merge, patience))
     }
 
-    /// Removes every chunk of a volume.
+    /// Removes every chunk of a volume, and its snapshots.
     pub fn delete_volume(&self, volume: VolumeId) {
-        let ids: Vec<_> = self.shared().keys().copied().filter(|id| id.volume == volume).collect();
-        ids.into_iter().for_each(|id| self.remove(id));
+        self.of_volume(volume).iter().for_each(|chunk| self.remove(chunk.key()));
     }
 
     /// Removes a chunk.
-    pub fn remove(&self, id: ChunkId) {
-        let Some(chunk) = self.exclusive().remove(&id) else { return };
+    pub fn remove(&self, id: impl Into<MapId>) {
+        let Some(chunk) = self.exclusive().remove(&id.into()) else { return };
+        self.leave(&chunk);
+    }
+
+    /// Ends a chunk that the store no longer has. The names of its slots end after the next checkpoint.
+    fn leave(&self, chunk: &Chunk) {
         let slots = chunk.remove();
         self.disk.slabs.note_ending(slots.len(), 0);
         self.changes.left.lock().expect("no panic under the lock").extend(slots);
     }
 
     /// Replaces all chunks, because a checkpoint that has only the new ones is durable.
-    pub fn replace(&self, chunks: BTreeMap<ChunkId, Arc<Chunk>>) {
+    pub fn replace(&self, chunks: BTreeMap<MapId, Arc<Chunk>>) {
         let before = std::mem::replace(&mut *self.exclusive(), chunks);
         before.values().for_each(|chunk| self.disk.slabs.end_names(chunk.remove()));
     }
@@ -306,15 +338,15 @@ impl ChunkStore {
     }
 
     /// Returns a chunk, or `None` if it does not exist.
-    pub fn get(&self, id: ChunkId) -> Option<Arc<Chunk>> {
-        let chunk = self.shared().get(&id).cloned()?;
+    pub fn get(&self, id: impl Into<MapId>) -> Option<Arc<Chunk>> {
+        let chunk = self.find(id.into())?;
         self.disk.note_use(&chunk);
         Some(chunk)
     }
 
     /// Like [`ChunkStore::get`], for work that goes through all chunks once. It must not push the checksums that guests need out of memory.
-    pub fn visit(&self, id: ChunkId) -> Option<Visit> {
-        self.shared().get(&id).cloned().map(Visit)
+    pub fn visit(&self, id: impl Into<MapId>) -> Option<Visit> {
+        self.find(id.into()).map(Visit)
     }
 
     /// The disk that has the chunks.
@@ -338,7 +370,7 @@ impl ChunkStore {
         }
         if is_new && !chunk.is_empty() {
             self.disk.note_use(&chunk);
-            self.exclusive().insert(id, chunk);
+            self.exclusive().insert(id.into(), chunk);
         } else if !is_new {
             self.remove_if_empty(&chunk);
         }
@@ -347,10 +379,25 @@ impl ChunkStore {
 
     fn remove_if_empty(&self, chunk: &Chunk) {
         // It may have been removed before, and a newer one may have its id.
-        let is_current = self.shared().get(&chunk.id()).is_some_and(|found| std::ptr::eq(&**found, chunk));
-        if is_current && chunk.is_empty() {
+        let is_current = || self.find(chunk.id().into()).is_some_and(|found| std::ptr::eq(&*found, chunk));
+        if chunk.is_empty() && chunk.map().history.cover.is_none() && is_current() {
             self.remove(chunk.id());
         }
+    }
+
+    fn find(&self, id: MapId) -> Option<Arc<Chunk>> {
+        self.shared().get(&id).cloned()
+    }
+
+    /// All maps of a volume, in order.
+    fn of_volume(&self, volume: VolumeId) -> Vec<Arc<Chunk>> {
+        let first = MapId { chunk: ChunkId { volume, index: ChunkIndex::default() }, until: Era::default() };
+        let chunks = self.shared();
+        chunks
+            .range(first..)
+            .take_while(|(id, _)| id.chunk.volume == volume)
+            .map(|(_, chunk)| Arc::clone(chunk))
+            .collect()
     }
 
     fn shared(&self) -> RwLockReadGuard<'_, Chunks> {

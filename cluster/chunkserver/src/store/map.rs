@@ -4,9 +4,10 @@
 //! Called by [`super::chunk`], and by the checkpoint, which has the maps of all chunks. Pure. Must not know
 //! files, or how many names a slot has.
 //!
-//! Bytes, little-endian: flags u8, 0 | one bit for each part that has a slot, 32 bytes | for each of these, slot
-//! u32 and one bit for each block that is there, u16. Flags are for content that a later build adds.
+//! Bytes, little-endian: its [`History`] | one bit for each part that has a slot, 32 bytes | for each of these, slot
+//! u32 and one bit for each block that is there, u16.
 
+use super::history::History;
 use bytes::{Buf, BufMut};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;
@@ -29,7 +30,7 @@ pub const SLOTS_MAX: u32 = 0xFFFF_FF00;
 pub struct Slot(pub u32);
 
 /// Where a part lies.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Place {
     /// It has no data.
     Nowhere,
@@ -99,11 +100,13 @@ pub struct Map {
     blocks: [u16; PARTS],
     /// Number of parts that have data.
     taken: u32,
+    /// Its eras and its cover.
+    pub history: History,
 }
 
 impl Default for Map {
     fn default() -> Self {
-        Self { slots: [NOWHERE; PARTS], blocks: [0; PARTS], taken: 0 }
+        Self { slots: [NOWHERE; PARTS], blocks: [0; PARTS], taken: 0, history: History::PLAIN }
     }
 }
 
@@ -160,6 +163,16 @@ impl Map {
         self.taken == 0
     }
 
+    /// One bit for each eighth that has data, or blocks without cover.
+    pub fn filled(&self) -> u8 {
+        let cover = &self.history.covered().0;
+        let eighths = self.blocks.chunks_exact(PARTS / 8).zip(cover.chunks_exact(cover.len() / 8));
+        eighths.rev().fold(0, |bits, (parts, words)| {
+            let is_filled = parts.iter().any(|part| *part != 0) || words.iter().any(|word| *word != u64::MAX);
+            bits << 1 | u8::from(is_filled)
+        })
+    }
+
     /// Whether the slab of any part is missing.
     pub fn has_lost(&self) -> bool {
         self.slots.contains(&LOST)
@@ -196,7 +209,7 @@ impl Map {
 
     /// Appends the map.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u8(0);
+        self.history.encode(out);
         let has = |part: usize| self.slots[part] != NOWHERE;
         for eight in 0..PARTS / 8 {
             out.put_u8((0..8).fold(0, |byte, part| byte | u8::from(has(eight * 8 + part)) << part));
@@ -213,13 +226,10 @@ impl Map {
     /// The reason, if it is not valid.
     pub fn decode(body: &mut &[u8]) -> Result<Self, String> {
         let short = |_| "map is too short".to_owned();
-        let flags = body.try_get_u8().map_err(short)?;
-        if flags != 0 {
-            return Err(format!("map has unknown content, upgrade this chunkserver: flags={flags}"));
-        }
+        let history = History::decode(body)?;
         let mut present = [0; PARTS / 8];
         body.try_copy_to_slice(&mut present).map_err(short)?;
-        let mut map = Self::default();
+        let mut map = Self { history, ..Self::default() };
         for part in (0..PARTS).filter(|part| (present[part / 8] >> (part % 8)) & 1 == 1) {
             let slot = body.try_get_u32_le().map_err(short)?;
             let blocks = body.try_get_u16_le().map_err(short)?;
@@ -294,8 +304,8 @@ mod tests {
                 assert!(Map::decode(&mut &bytes[..end]).is_err());
             }
         }
-        bytes[0] = 1;
-        assert!(Map::decode(&mut &bytes[..]).is_err_and(|why| why.contains("flags=1")));
+        bytes[0] = 4;
+        assert!(Map::decode(&mut &bytes[..]).is_err_and(|why| why.contains("flags=4")));
     }
 
     #[test]

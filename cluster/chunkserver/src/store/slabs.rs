@@ -26,6 +26,7 @@ use super::map::{Map, Slot};
 use super::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use arc_swap::ArcSwap;
 use making::SLAB_SLOTS;
+use prometheus_client::metrics::counter::Counter;
 use rustix::fs::statvfs;
 use space::Space;
 use spline_process::shortage::Shortage;
@@ -99,6 +100,8 @@ pub struct Limits {
 
 /// All slabs of a data directory.
 pub struct Slabs {
+    /// Counts bytes that were copied because a part of a shared slot was written.
+    pub copied: Counter,
     dir: PathBuf,
     /// Free slots that there should always be.
     spare: u64,
@@ -222,6 +225,7 @@ impl Slabs {
         let share = (disk / DISK_SHARE / SLOT_BYTES).min(limit);
         let largest = u32::try_from(share).unwrap_or(u32::MAX).clamp(STEP, SLAB_SLOTS.1) / STEP * STEP;
         let slabs = Arc::new(Self {
+            copied: Counter::default(),
             dir: dir.to_owned(),
             spare: u64::from(limits.spare_chunks.max(1) * STEP),
             limit,

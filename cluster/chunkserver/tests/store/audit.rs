@@ -24,7 +24,7 @@ impl Audit {
 
     pub(crate) fn maps(&mut self, who: &str, maps: &Maps) {
         for (chunk, map) in maps {
-            map.slots().for_each(|(part, slot)| self.name(who, slot, *chunk, part));
+            map.slots().for_each(|(part, slot)| self.name(who, slot, chunk.chunk, part));
         }
     }
 

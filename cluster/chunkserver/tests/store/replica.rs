@@ -167,7 +167,7 @@ impl Replica {
         audit.maps("a chunk", &self.shared.store.unsynced().maps);
         audit.maps("an arriving chunk", &Arriving::load(dir, COPYSET, meta.position).expect("loads").maps);
         for (_, chunk) in &self.kept {
-            audit.maps("a kept map", &[(chunk.id(), chunk.capture().0)].into());
+            audit.maps("a kept map", &[(chunk.key(), chunk.capture().0)].into());
         }
     }
 

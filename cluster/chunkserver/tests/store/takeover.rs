@@ -101,7 +101,10 @@ fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
         for (chunk, map) in maps {
             for (part, _) in map.slots() {
                 let range = ChunkRange::new(part as u32 * PART, PART).expect("inside");
-                parts.insert((chunk, part), store.read(chunk, range, Patience::Blocking).expect("reads"));
+                parts.insert(
+                    (chunk.chunk, part),
+                    store.read(chunk, range, Patience::Blocking).expect("reads"),
+                );
             }
         }
     }

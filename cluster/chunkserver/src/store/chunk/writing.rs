@@ -227,7 +227,8 @@ impl Chunk {
             if state.removed || !state.is_unknown(block) || state.overlaid.contains(&block) {
                 continue;
             }
-            if bytes == ZERO_BLOCK {
+            // Where eras count, all replicas must agree on when a map is empty.
+            if bytes == ZERO_BLOCK && state.map.history.is_plain() && !self.key().is_kept() {
                 self.clear(&mut state, part_of(block), 1 << (block % PART_BLOCKS));
                 state.doubtful.remove(&block);
             } else {
@@ -327,7 +328,7 @@ impl Chunk {
         (0..part).rev().chain(part + 1..PARTS).find_map(near)
     }
 
-    /// Copies the blocks of a part, except those that are `written`, to another slot.
+    /// Copies the blocks of a part to another slot, unchecked: a damaged one keeps its checksum, and so can still be mended.
     fn copy(
         &self,
         state: &State,
@@ -337,19 +338,22 @@ impl Chunk {
         patience: Patience,
     ) -> Result<(), StoreError> {
         let first = part as u32 * PART_BLOCKS;
-        for kept in [first..written.start, written.end..first + PART_BLOCKS] {
-            for run in state.map.runs(kept) {
-                let Start::At(from, skip) = run.start else { continue };
-                let (file, at) = self.locate(from, skip, patience)?.ok_or_else(gone)?;
-                let mut bytes = vec![0; run.blocks.len() * BLOCK];
-                // Where the disk can not read a block, zeros are written, which do not match its checksum.
-                if block_io::read_all(&file, &mut bytes, at, patience)?.is_some() {
-                    for (number, block) in bytes.chunks_exact_mut(BLOCK).enumerate() {
-                        block_io::read_all(&file, block, at + (number * BLOCK) as u64, patience)?;
-                    }
-                }
-                self.write_slot(to, run.blocks.start - first, [&bytes])?;
+        for run in state.map.runs(first..first + PART_BLOCKS) {
+            let Start::At(from, skip) = run.start else { continue };
+            // A run that is `written` only in part is copied whole, because one read and one write cost less than two of each.
+            if written.start <= run.blocks.start && run.blocks.end <= written.end {
+                continue;
             }
+            let (file, at) = self.locate(from, skip, patience)?.ok_or_else(gone)?;
+            let mut bytes = vec![0; run.blocks.len() * BLOCK];
+            // Where the disk can not read a block, zeros are written, which do not match its checksum.
+            if block_io::read_all(&file, &mut bytes, at, patience)?.is_some() {
+                for (number, block) in bytes.chunks_exact_mut(BLOCK).enumerate() {
+                    block_io::read_all(&file, block, at + (number * BLOCK) as u64, patience)?;
+                }
+            }
+            self.write_slot(to, run.blocks.start - first, [&bytes])?;
+            self.slabs.copied.inc_by(bytes.len() as u64);
         }
         Ok(())
     }
@@ -470,7 +474,7 @@ impl State {
 }
 
 /// The parts of a range that cover only a part of a block: at most one at each end.
-fn partial_blocks(range: ChunkRange) -> impl Iterator<Item = ChunkRange> {
+pub(in crate::store) fn partial_blocks(range: ChunkRange) -> impl Iterator<Item = ChunkRange> {
     let mut blocks = blocks_of(range);
     let edges = [blocks.next(), blocks.next_back()];
     edges.into_iter().flatten().filter_map(move |block| {

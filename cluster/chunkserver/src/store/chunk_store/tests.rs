@@ -4,6 +4,7 @@
 use super::*;
 use crate::store::Slabs;
 use crate::store::map::Start;
+use crate::store::slab::SLOT_BYTES;
 use crate::store::slabs::tests::opened;
 use prometheus_client::metrics::counter::Counter;
 use proptest::prelude::*;
@@ -161,7 +162,8 @@ proptest! {
                 prop_assert!(chunk.read(range(0, AREA as u32), Patience::Blocking).expect("reads") == *content);
             }
             let mut at = 0;
-            for extent in bench.store.extents(id(), range(0, AREA as u32)) {
+            let chunk = bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
+            for extent in chunk.extents(range(0, AREA as u32)) {
                 let end = at + extent.length as usize;
                 prop_assert!(!extent.zero || model[at..end].iter().all(|byte| *byte == 0));
                 at = end;
@@ -336,7 +338,7 @@ fn a_slab_with_a_damaged_header_does_not_keep_the_server_from_starting() {
     let mut bench = Bench::new();
     bench.store.write(id(), range(0, 4096), &[1; 4096], Merge::Verified, Patience::Blocking).expect("writes");
     let recorded = bench.checkpoint();
-    let slot = recorded[&id()].slots().next().expect("has a slot").1;
+    let slot = recorded[&id().into()].slots().next().expect("has a slot").1;
     let path = bench.slabs.find(slot).expect("is there").path().to_owned();
     let file = std::fs::File::options().write(true).open(&path).expect("opens");
     file.write_all_at(b"?", 0).expect("writes");
@@ -359,7 +361,7 @@ fn a_visit_leaves_the_checksums_in_memory_as_they_were() {
         assert!(is_sound());
         assert_eq!(bench.store.disk().cached_chunks(), usize::from(is_used));
         // A wrong checksum on the disk shows whether the right one is still in memory.
-        let (_, slot) = maps[&id()].slots().next().expect("a slot");
+        let (_, slot) = maps[&id().into()].slots().next().expect("a slot");
         let slab = bench.slabs.find(slot).expect("is there");
         slab.file().expect("is open").write_all_at(&[9; 4], slab.sums_at(slot)).expect("writes");
         assert_eq!(is_sound(), is_used);

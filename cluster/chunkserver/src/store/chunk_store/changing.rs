@@ -1,0 +1,129 @@
+//! Carries out a logged change: judges it by the cover, keeps the map for snapshots, notes the era, writes, and covers.
+//!
+//! Called by the state machine, one change at a time. Must not know: the log, sessions. Every decision depends on histories alone, which a
+//! checkpoint has exactly as they were at its position (`replicas_identical`).
+
+use super::ChunkStore;
+use crate::store::chunk::{Merge, partial_blocks};
+use crate::store::history::{History, Moment};
+use crate::store::map::Slot;
+use crate::store::{Patience, StoreError};
+use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Cover, Era, Fault, Invalid};
+use std::sync::Arc;
+
+/// A change that has passed the fence.
+pub struct Change<'a> {
+    /// What to do.
+    pub command: &'a ChunkCommand,
+    /// The data of a write or a fill.
+    pub payload: &'a [u8],
+    /// The whole parts of the payload, if they lie in slots already.
+    pub placed: Option<Placed<'a>>,
+    /// When it happens.
+    pub now: Moment,
+    /// What a checksum mismatch means.
+    pub merge: Merge,
+}
+
+/// Whole parts that lie in slots.
+#[derive(Clone, Copy)]
+pub struct Placed<'a> {
+    /// The first part.
+    pub first: usize,
+    /// The slot of each part.
+    pub slots: &'a [Slot],
+    /// The checksum of each block.
+    pub sums: &'a [u32],
+}
+
+impl ChunkStore {
+    /// Carries out a change. The inner error is `Uncovered`, if it writes a part of a block without cover. Nothing is changed then.
+    ///
+    /// # Errors
+    /// As [`ChunkStore::write`]. The change must then be carried out again.
+    pub fn carry_out(
+        &self,
+        change: &Change<'_>,
+        patience: Patience,
+    ) -> Result<Result<(), Fault>, StoreError> {
+        let ChunkCommand { chunk: id, op, range, view, .. } = *change.command;
+        let found = self.find(id.into());
+        let is_layered = view.layered || op == ChunkOp::Fill;
+        if range.length() == 0 || (found.is_none() && op == ChunkOp::Discard && !is_layered) {
+            return Ok(Ok(()));
+        }
+        let map = found.as_ref().map(|chunk| chunk.map());
+        let absent = if is_layered { &Cover::NONE } else { &Cover::ALL };
+        let cover = map.as_ref().map_or(absent, |map| map.history.covered());
+        if partial_blocks(range).any(|edge| !cover.has_any(edge)) {
+            return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
+        }
+        let gaps: Vec<_>;
+        let ranges = if op == ChunkOp::Fill {
+            gaps = cover.gaps(range).collect();
+            &gaps[..]
+        } else {
+            &[range]
+        };
+        if ranges.is_empty() {
+            return Ok(Ok(()));
+        }
+        let has_cover = map.as_ref().map_or(is_layered, |map| map.history.cover.is_some());
+        // A map that anybody holds would be copied for the change.
+        drop(map);
+        if change.now.era == Era::FIRST && !has_cover {
+            return self.change_range(change, range, patience).map(Ok);
+        }
+
+        let still = self.still();
+        let chunk = self.find(id.into()).unwrap_or_else(|| {
+            let chunk = self.chunk(id, Arc::default());
+            chunk.set_history(History::new(change.now.era, is_layered));
+            self.exclusive().insert(id.into(), Arc::clone(&chunk));
+            chunk
+        });
+        self.keep(&chunk, change.now)?;
+        chunk.enter_era(change.now.era, (op != ChunkOp::Fill).then_some(range));
+        drop(still);
+        for range in ranges {
+            self.change_range(change, *range, patience)?;
+        }
+        // After the data, because a reader that sees the cover takes the blocks for the clone's own.
+        if has_cover {
+            chunk.cover(range);
+        }
+        Ok(Ok(()))
+    }
+
+    /// Changes the data in a part of the command's range.
+    fn change_range(
+        &self,
+        change: &Change<'_>,
+        range: ChunkRange,
+        patience: Patience,
+    ) -> Result<(), StoreError> {
+        let Change { command, payload, placed, merge, .. } = *change;
+        let (id, start) = (command.chunk, command.range.offset());
+        let write = |from: u32, to: u32| match ChunkRange::new(from, to - from).filter(|_| from < to) {
+            Some(part) => self.write(
+                id,
+                part,
+                &payload[(from - start) as usize..(to - start) as usize],
+                merge,
+                patience,
+            ),
+            None => Ok(()),
+        };
+        match (command.op, placed) {
+            (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, merge, patience),
+            _ if payload.is_empty() => self.discard(id, range, merge, patience),
+            (_, Some(Placed { first, slots, sums })) if range == command.range => {
+                write(start, first as u32 * CHUNK_PART_BYTES)?;
+                write((first + slots.len()) as u32 * CHUNK_PART_BYTES, range.end())?;
+                self.put_parts(id, first, slots, sums)
+            }
+            _ => write(range.offset(), range.end()),
+        }
+    }
+}

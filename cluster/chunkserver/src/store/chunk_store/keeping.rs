@@ -1,0 +1,79 @@
+//! Keeps the maps that snapshots need, drops them, and brings them back in a rollback. No data moves here.
+//!
+//! Called by the state machine. Must not know: the log, which snapshots have names.
+//!
+//! A kept map names the same slots as the living one, so the next write of each part goes to a copy (`one_name_to_change`). The names of a
+//! dropped map end only after the next checkpoint. So a slot never changes while an entry that may be applied again needs it as it was.
+
+use super::ChunkStore;
+use crate::store::StoreError;
+use crate::store::chunk::Chunk;
+use crate::store::history::{History, MapId, Moment};
+use spline_types::{ChunkId, Era, VolumeId};
+use std::sync::Arc;
+
+impl ChunkStore {
+    /// Keeps the living map of a chunk if a snapshot needs it. Must come before each change. Doing it twice is harmless.
+    ///
+    /// # Errors
+    /// If the checksums can not be written. Nothing was changed.
+    pub(super) fn keep(&self, living: &Chunk, now: Moment) -> Result<(), StoreError> {
+        let id = MapId { chunk: living.id(), until: now.era };
+        if living.map().history.is_needed(now) && !self.has(id) {
+            // No later entry has written to these slots, so none can explain a mismatch.
+            living.end_doubts();
+            let kept = self.fork_as(living, id)?;
+            self.exclusive().insert(id, kept);
+            self.disk.kept_maps.inc();
+        }
+        Ok(())
+    }
+
+    /// Drops the kept maps of a volume that no snapshot needs. `newest_before` returns the newest living snapshot before an era.
+    pub fn drop_dead(&self, volume: VolumeId, newest_before: impl Fn(Era) -> Era) {
+        for chunk in self.of_volume(volume) {
+            let id = chunk.key();
+            if id.is_kept() && newest_before(id.until) < chunk.map().history.since {
+                self.remove(id);
+                self.disk.dropped_maps.inc();
+            }
+        }
+    }
+
+    /// Gives a chunk the content that it has in `snapshot`; with 0, removes it. Returns whether its living map was replaced. May be called
+    /// again. Blocks.
+    ///
+    /// # Errors
+    /// If checksums can not be written.
+    pub fn roll_back(&self, id: ChunkId, snapshot: Era, now: Moment) -> Result<bool, StoreError> {
+        let _still = self.still();
+        let wanted = self.first_after(id, snapshot).filter(|chunk| chunk.map().history.since <= snapshot);
+        if wanted.as_ref().is_some_and(|chunk| !chunk.key().is_kept()) {
+            return Ok(false);
+        }
+        let mut history = History::new(now.era, false);
+        if let Some(living) = self.find(id.into()) {
+            self.keep(&living, now)?;
+            let before = &living.map().history;
+            history = History::new(now.era, before.cover.is_some());
+            history.changed = before.changed.map(|era| if era > snapshot { now.era } else { era });
+        }
+        let next = match wanted {
+            Some(wanted) => {
+                history.cover.clone_from(&wanted.map().history.cover);
+                self.fork_as(&wanted, id.into())?
+            }
+            // The layer shows again. Only a map can tell the next backup so.
+            None if history.cover.is_some() && snapshot >= Era::FIRST => self.chunk(id, Arc::default()),
+            None => {
+                let existed = self.has(id);
+                self.remove(id);
+                return Ok(existed);
+            }
+        };
+        next.set_history(history);
+        let before = self.exclusive().insert(id.into(), next);
+        before.iter().for_each(|before| self.leave(before));
+        Ok(true)
+    }
+}

@@ -1,0 +1,116 @@
+//! How many slots the chunks take, and how many more a change needs. A slot that several maps share counts once.
+//!
+//! Called by the heartbeat and the copyset. No entry's outcome may depend on this, because replicas share slots in different ways.
+
+use super::ChunkStore;
+use crate::store::chunk::partial_blocks;
+use crate::store::history::{MapId, Moment};
+use crate::store::map::{Map, PARTS, Place, parts_of};
+use crate::store::slab::SLOT_BYTES;
+use crate::store::{Patience, StoreError};
+use spline_types::{ChunkCommand, ChunkId, ChunkOp, Cover, Era, VolumeId};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+/// The slots that a change needs beyond those that its chunk has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Need {
+    /// For parts that are new, or that a snapshot holds. All replicas need these.
+    pub lasting: u64,
+    /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy to a peer.
+    pub passing: u64,
+}
+
+/// The slots of a chunk that has several maps. Each heartbeat asks, so they are counted again only after a change.
+pub(super) struct Counted {
+    /// A map to which a weak pointer exists moves when it changes.
+    maps: Vec<Weak<Map>>,
+    slots: u64,
+}
+
+impl ChunkStore {
+    /// Returns the bytes on disk by volume, with those of its snapshots.
+    pub fn usage(&self) -> Vec<(VolumeId, u64)> {
+        let all: Vec<_> = self.shared().values().cloned().collect();
+        let mut counted = self.counted.lock().expect("no panic under the lock");
+        let mut before = std::mem::take(&mut *counted);
+        let mut usage = BTreeMap::<VolumeId, u64>::new();
+        for chunks in all.chunk_by(|one, next| one.id() == next.id()) {
+            let id = chunks[0].id();
+            let slots = if let [only] = chunks {
+                only.parts().into()
+            } else {
+                let maps: Vec<_> = chunks.iter().map(|chunk| chunk.map()).collect();
+                let is_same =
+                    |known: &Counted| known.maps.iter().map(Weak::as_ptr).eq(maps.iter().map(Arc::as_ptr));
+                let known = before.remove(&id).filter(is_same).unwrap_or_else(|| count(&maps));
+                counted.entry(id).or_insert(known).slots
+            };
+            *usage.entry(id.volume).or_default() += slots * SLOT_BYTES;
+        }
+        usage.into_iter().filter(|(_, bytes)| *bytes > 0).collect()
+    }
+
+    /// Returns what a change would need if it were applied now.
+    ///
+    /// # Errors
+    /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
+    pub fn missing(
+        &self,
+        command: &ChunkCommand,
+        now: Moment,
+        patience: Patience,
+    ) -> Result<Need, StoreError> {
+        let ChunkCommand { chunk: id, op, range, .. } = *command;
+        let map =
+            self.find(id.into()).map(|chunk| chunk.map_within(patience)).transpose()?.unwrap_or_default();
+        let mut need = Need::default();
+        let mut write = |range| {
+            for part in parts_of(&Cover::blocks_of(range)) {
+                match map.place(part) {
+                    Place::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
+                    _ if map.history.is_needed(now) => need.lasting += 1,
+                    place @ Place::At(slot) if !map.history.is_plain() && self.disk.slabs.is_shared(slot) => {
+                        match self.is_kept(id, part, place, patience)? {
+                            true => need.lasting += 1,
+                            false => need.passing += 1,
+                        }
+                    }
+                    Place::At(_) | Place::Lost => {}
+                }
+            }
+            Ok::<_, StoreError>(())
+        };
+        if op == ChunkOp::Discard { partial_blocks(range).try_for_each(write) } else { write(range) }?;
+        Ok(need)
+    }
+
+    /// Whether a kept map has a part in this place.
+    fn is_kept(
+        &self,
+        chunk: ChunkId,
+        part: usize,
+        place: Place,
+        patience: Patience,
+    ) -> Result<bool, StoreError> {
+        for (_, kept) in self.shared().range(MapId { chunk, until: Era::default() }..chunk.into()).rev() {
+            if kept.map_within(patience)?.place(part) == place {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn count(maps: &[Arc<Map>]) -> Counted {
+    let mut places = Vec::new();
+    let mut slots = 0;
+    for part in 0..PARTS {
+        places.extend(maps.iter().map(|map| map.place(part)).filter(|place| *place != Place::Nowhere));
+        places.sort_unstable();
+        places.dedup();
+        slots += places.len() as u64;
+        places.clear();
+    }
+    Counted { maps: maps.iter().map(Arc::downgrade).collect(), slots }
+}

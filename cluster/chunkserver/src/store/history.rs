@@ -1,0 +1,167 @@
+//! What a map has beside its slots: since when it is valid, when its eighths were changed, and its cover. Also the names of maps.
+//!
+//! Called by [`super::map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is equal on all replicas.
+//!
+//! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth | with flag 2: the cover, as in
+//! [`spline_wire::layered`]. Without flag 1 all eras are 1.
+
+use bytes::{Buf, BufMut};
+use spline_types::limits::EIGHTH_BYTES;
+use spline_types::{ChunkId, ChunkRange, Cover, Era};
+use spline_wire::layered::{encode_cover, take_cover};
+use std::fmt;
+
+const ERAS: u8 = 1;
+const COVER: u8 = 2;
+
+/// Names a map: the living one of a chunk, or one that is kept for snapshots. Those of a chunk are ordered by age.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct MapId {
+    /// The chunk.
+    pub chunk: ChunkId,
+    /// The era in which a change has ended the map. It serves the snapshots from [`History::since`] to the one before this.
+    pub until: Era,
+}
+
+impl MapId {
+    /// The end of a map that has not ended.
+    pub const LIVING: Era = Era::new(u64::MAX);
+
+    /// Whether only snapshots have this map. It then never changes.
+    pub fn is_kept(self) -> bool {
+        self.until != Self::LIVING
+    }
+}
+
+impl From<ChunkId> for MapId {
+    fn from(chunk: ChunkId) -> Self {
+        Self { chunk, until: Self::LIVING }
+    }
+}
+
+impl fmt::Display for MapId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.chunk.fmt(f)?;
+        if self.is_kept() { write!(f, "@{}", self.until.get().saturating_sub(1)) } else { Ok(()) }
+    }
+}
+
+/// When a change happens.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Moment {
+    /// The era that it belongs to.
+    pub era: Era,
+    /// The newest living snapshot before that era; 0 if there is none.
+    pub snapshot: Era,
+}
+
+/// The eras and the cover of a map.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct History {
+    /// The era of the map's last change. Older snapshots do not have this map.
+    pub since: Era,
+    /// For each eighth, the last era in which it came to read otherwise; 0 if it reads as the layer below.
+    pub changed: [Era; 8],
+    /// `None` counts as covered everywhere. A map with a cover stays when it is empty.
+    pub cover: Option<Box<Cover>>,
+}
+
+impl History {
+    /// That of a volume that was never cut and is no clone.
+    pub const PLAIN: Self = Self { since: Era::FIRST, changed: [Era::FIRST; 8], cover: None };
+
+    /// That of a chunk which is made in `era`. Without a layer it may have existed before, so all of it counts as changed.
+    pub fn new(era: Era, layered: bool) -> Self {
+        let changed = [if layered { Era::default() } else { era }; 8];
+        Self { since: era, changed, cover: layered.then(|| Box::new(Cover::NONE)) }
+    }
+
+    /// Whether it is [`History::PLAIN`].
+    pub fn is_plain(&self) -> bool {
+        *self == Self::PLAIN
+    }
+
+    /// Whether a snapshot needs the map as it is, so that a change must go to a copy.
+    pub fn is_needed(&self, now: Moment) -> bool {
+        self.since <= now.snapshot
+    }
+
+    /// The blocks that are the chunk's own.
+    pub fn covered(&self) -> &Cover {
+        self.cover.as_deref().unwrap_or(&Cover::ALL)
+    }
+
+    /// Whether all blocks of a range are the chunk's own.
+    pub fn covers(&self, range: ChunkRange) -> bool {
+        self.cover.as_ref().is_none_or(|cover| cover.gaps(range).next().is_none())
+    }
+
+    /// Returns [`History::changed`] after a range was changed in `era`.
+    pub fn marked(&self, range: ChunkRange, era: Era) -> [Era; 8] {
+        let mut changed = self.changed;
+        changed[(range.offset() / EIGHTH_BYTES) as usize..range.end().div_ceil(EIGHTH_BYTES) as usize]
+            .fill(era);
+        changed
+    }
+
+    /// One bit for each eighth that was changed after a snapshot.
+    pub fn changed_after(&self, base: Era) -> u8 {
+        self.changed.iter().rev().fold(0, |bits, era| bits << 1 | u8::from(*era > base))
+    }
+
+    /// Appends the history.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let has_eras = self.since != Era::FIRST || self.changed != [Era::FIRST; 8];
+        out.put_u8((ERAS * u8::from(has_eras)) | (COVER * u8::from(self.cover.is_some())));
+        if has_eras {
+            out.put_u64_le(self.since.get());
+            self.changed.iter().for_each(|era| out.put_u64_le(era.get()));
+        }
+        if let Some(cover) = &self.cover {
+            out.put_slice(&encode_cover(cover));
+        }
+    }
+
+    /// Takes a history from the front of `body`.
+    ///
+    /// # Errors
+    /// The reason, if it is not valid.
+    pub fn decode(body: &mut &[u8]) -> Result<Self, String> {
+        let short = |_| "map is too short".to_owned();
+        let flags = body.try_get_u8().map_err(short)?;
+        if flags & !(ERAS | COVER) != 0 {
+            return Err(format!("map has unknown content, upgrade this chunkserver: flags={flags}"));
+        }
+        let mut history = Self::PLAIN;
+        if flags & ERAS != 0 {
+            for era in std::iter::once(&mut history.since).chain(&mut history.changed) {
+                *era = Era::new(body.try_get_u64_le().map_err(short)?);
+            }
+        }
+        if flags & COVER != 0 {
+            history.cover = Some(Box::new(take_cover(body).map_err(|error| format!("cover: {error}"))?));
+        }
+        Ok(history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_bytes() {
+        let mut history = History::new(Era::new(5), true);
+        history.changed =
+            history.marked(ChunkRange::new(2 * EIGHTH_BYTES - 1, 2).expect("inside"), Era::new(4));
+        assert_eq!([3, 4].map(|base| history.changed_after(Era::new(base))), [0b110, 0]);
+        let mut bytes = Vec::new();
+        history.encode(&mut bytes);
+        assert_eq!(
+            bytes,
+            [&[3], [5, 0, 4, 4, 0, 0, 0, 0, 0].map(u64::to_le_bytes).as_flattened(), &[0]].concat()
+        );
+        assert_eq!(History::decode(&mut &bytes[..]), Ok(history));
+        assert!((0..bytes.len()).all(|end| History::decode(&mut &bytes[..end]).is_err()));
+    }
+}
