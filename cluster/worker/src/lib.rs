@@ -1,1 +1,88 @@
-//! The worker carries out long tasks. No other process talks to backup stores.
+//! The worker: carries out long tasks, and is the only process that talks to backup stores. It keeps no state, so any number may run, and
+//! any of them may be killed at any time.
+//!
+//! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for workers.
+//! Must never know: guests, raft, how chunks are stored, when a task is due.
+//!
+//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` → `pace`, `stores`.
+//! In the order of a restored volume's read: `listener` → `layers` → `stores`.
+
+pub mod config;
+
+mod layers;
+mod listener;
+mod metrics;
+mod pace;
+mod service;
+mod stores;
+mod tasks;
+
+pub use config::Config;
+
+use anyhow::Context;
+use prometheus_client::registry::Registry;
+use spline_client::{ClientConfig, ClusterClient};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// What all parts of a worker use.
+struct Shared {
+    mds: service::Mds,
+    client: ClusterClient,
+    stores: stores::Stores,
+    layers: layers::Layers,
+    pace: pace::Pace,
+    metrics: metrics::Metrics,
+}
+
+/// A running worker.
+pub struct Worker {
+    address: SocketAddr,
+    stop: CancellationToken,
+    working: JoinSet<()>,
+    serving: JoinSet<()>,
+}
+
+impl Worker {
+    /// Starts, and returns when it listens. It does not wait for a metadata server.
+    ///
+    /// # Errors
+    /// If a setting is wrong, or the address can not be listened on.
+    pub async fn start(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+        config.check()?;
+        let socket = TcpListener::bind(config.listen).await;
+        let socket = socket.with_context(|| format!("can not listen: listen={}", config.listen))?;
+        let address = socket.local_addr()?;
+        let client =
+            ClusterClient::new(ClientConfig { mds: config.mds, ..ClientConfig::default() }, registry);
+        let shared = Arc::new(Shared {
+            mds: service::Mds::new(&client.metadata_leader(), config.advertise.unwrap_or(address)),
+            client,
+            stores: stores::Stores::new(config.keys, registry),
+            layers: layers::Layers::new(config.cache),
+            pace: pace::Pace::new(config.task_rate),
+            metrics: metrics::Metrics::register(registry),
+        });
+        let stop = CancellationToken::new();
+        let mut serving = JoinSet::new();
+        serving.spawn(listener::run(Arc::clone(&shared), socket));
+        serving.spawn(layers::forget_ended(Arc::clone(&shared)));
+        let working = JoinSet::from_iter([service::run(shared, config.tasks, stop.clone())]);
+        Ok(Self { address, stop, working, serving })
+    }
+
+    /// The address at which it serves reads.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Stops its tasks, which other workers then go on with, and stops serving.
+    pub async fn shutdown(mut self) {
+        self.stop.cancel();
+        self.working.join_next().await;
+        self.serving.shutdown().await;
+    }
+}

@@ -1,0 +1,133 @@
+//! The worker's settings: one TOML file. Unknown keys are refused. Flags override the file (see `main.rs`).
+//!
+//! Used by `main.rs` and by `spline dev`. Must not know how settings are used.
+
+use anyhow::{Error, ensure};
+use serde::{Deserialize, Serialize};
+use spline_backup::Keys;
+use spline_process::config::{address, size};
+use spline_types::ByteSize;
+use spline_types::limits::CHUNK_BYTES;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// Most tasks at once. Each has some dozen MiB under way.
+const TASKS_MAX: u32 = 64;
+/// Lowest rate. At this rate one chunk takes four minutes.
+const RATE_MIN: ByteSize = ByteSize(64 << 10);
+/// Smallest cache: what was fetched for the largest read must still be there when that read is repeated.
+const CACHE_MIN: ByteSize = ByteSize(2 * CHUNK_BYTES as u64);
+
+/// Settings of one worker.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Config {
+    /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
+    #[serde(deserialize_with = "address::servers")]
+    pub mds: Vec<String>,
+    /// Where gateways and other workers read backups; port 0 takes a free one.
+    #[serde(deserialize_with = "address::required")]
+    pub listen: SocketAddr,
+    /// The address that others use to connect, if it is not the one in `listen`.
+    #[serde(with = "address")]
+    pub advertise: Option<SocketAddr>,
+    /// Address at which `/metrics` is served.
+    #[serde(with = "address")]
+    pub metrics_listen: Option<SocketAddr>,
+    /// Tasks that run at once. With 0 the worker only serves reads and answers questions.
+    pub tasks: u32,
+    /// Bytes per second that all backups and flattens of this worker copy together; 0: no limit.
+    #[serde(with = "size")]
+    pub task_rate: ByteSize,
+    /// Memory for data of backups that restored volumes read.
+    #[serde(with = "size")]
+    pub cache: ByteSize,
+    /// The keys of S3 stores, by the store's name. They are never printed.
+    #[serde(skip_serializing)]
+    pub keys: BTreeMap<String, Keys>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            mds: vec!["127.0.0.1:6700".into()],
+            listen: (Ipv4Addr::LOCALHOST, 6720).into(),
+            advertise: None,
+            metrics_listen: None,
+            tasks: 4,
+            task_rate: ByteSize(200 << 20),
+            cache: ByteSize(256 << 20),
+            keys: BTreeMap::new(),
+        }
+    }
+}
+
+impl Config {
+    /// Checks all values, without access to the network.
+    ///
+    /// # Errors
+    /// The first wrong value, with its key and what would be right.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let Self { tasks, task_rate, cache, .. } = *self;
+        ensure!(
+            !self.mds.is_empty(),
+            "mds: no metadata server is given, write [\"10.0.0.1:6700\"] or use --mds"
+        );
+        address::check_distinct(&[("listen", Some(self.listen)), ("metrics_listen", self.metrics_listen)])
+            .map_err(Error::msg)?;
+        let told = self.advertise.unwrap_or(self.listen);
+        ensure!(
+            !told.ip().to_canonical().is_unspecified() && self.advertise.is_none_or(|told| told.port() != 0),
+            "advertise: others can not connect to this address, name one of this host with its port: value={told}"
+        );
+        ensure!(tasks <= TASKS_MAX, "tasks: write a number from 0 to {TASKS_MAX}: value={tasks}");
+        ensure!(
+            task_rate.0 == 0 || task_rate >= RATE_MIN,
+            "task_rate: write at least {RATE_MIN}, or 0 for no limit: value={task_rate}"
+        );
+        ensure!(cache >= CACHE_MIN, "cache: write at least {CACHE_MIN}: value={cache}");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_process::config;
+
+    fn load(text: &str) -> anyhow::Result<Config> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, text)?;
+        let loaded: Config = config::load(Some(file.path()))?;
+        loaded.check().map(|()| loaded)
+    }
+
+    #[test]
+    fn wrong_values_are_refused_with_their_key() {
+        for (text, key) in [
+            ("mds = []", "mds:"),
+            ("listen = '0.0.0.0:1'", "advertise:"),
+            ("advertise = '127.0.0.1:0'", "advertise:"),
+            ("tasks = 65", "tasks:"),
+            ("task_rate = 100", "task_rate:"),
+            ("cache = '1M'", "cache:"),
+        ] {
+            assert!(load(text).expect_err(text).to_string().starts_with(key), "{text}");
+        }
+    }
+
+    #[test]
+    fn keys_are_shown_neither_in_settings_nor_in_errors() -> anyhow::Result<()> {
+        let loaded = load("[keys.a]\naccess_key = 'A987654321'\nsecret_key = 'S987654321'")?;
+        let printed = config::print(&loaded)?;
+        assert!(loaded.keys.contains_key("a") && !format!("{printed}{loaded:?}").contains("987654321"));
+        load(&printed)?;
+        for line in
+            ["secret_key = 'S987654321", "secret_key = 987654321", "secrte = '987654321'", "S987654321"]
+        {
+            let said = format!("{:#}", load(&format!("[keys.a]\naccess_key = 'A'\n{line}")).expect_err(line));
+            assert!(said.contains("line 3") && !said.contains("987654321"), "{said}");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,129 @@
+//! Backups as layers of restored volumes: finds out what a layer's id stands for, and answers requests for it.
+//!
+//! Called by the listener. A store or a metadata server that is away is latency: the caller asks again, here or at another worker. Only
+//! damage is an error. A layer that was opened needs no metadata server any more.
+
+use crate::Shared;
+use crate::stores::Located;
+use bytes::Bytes;
+use spline_backup::{Cache, Error, Reader};
+use spline_types::limits::VOLUME_INFLIGHT_BYTES;
+use spline_types::{ByteSize, ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable, VolumeId};
+use spline_wire::{chunk::encode_extents, layered::encode_changes};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{OnceCell, Semaphore};
+
+/// Makes the caller try other workers, and then again.
+const AWAY: Fault = Fault::Unavailable(Unavailable::Unreachable);
+/// Bytes of requests under way for one layer: those of a volume, and their repetitions. A store that hangs holds up only its own layers.
+const ROOM_BYTES: usize = 2 * VOLUME_INFLIGHT_BYTES as usize;
+/// What the smallest request counts, because it may need a fetch of its own.
+const REQUEST_BYTES_MIN: u32 = 512 << 10;
+/// Longest time for a request. A store that needs longer for 2 MiB counts as away.
+const REQUEST_LIMIT: Duration = Duration::from_secs(300);
+/// Time between two checks whether the open layers still exist. Until then one that has ended only costs memory.
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+
+/// The layers that were asked for. They are at most those of the cluster.
+pub(crate) struct Layers {
+    known: Mutex<HashMap<VolumeId, Arc<Layer>>>,
+    cache: Cache,
+}
+
+struct Layer {
+    source: Located,
+    reader: OnceCell<Reader>,
+    room: Semaphore,
+}
+
+impl Layers {
+    pub(crate) fn new(cache: ByteSize) -> Self {
+        Self { known: Mutex::default(), cache: Cache::new(cache.0) }
+    }
+
+    /// The payload of the answer to a command.
+    pub(crate) async fn answer(&self, shared: &Shared, command: ChunkCommand) -> Result<Bytes, Fault> {
+        if command.copyset != CopysetId::WORKERS {
+            // A chunkserver once had this address.
+            return Err(Fault::Unavailable(Unavailable::NotLeader));
+        }
+        if command.view.layered || !matches!(command.op, ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes) {
+            return Err(Fault::Unsupported);
+        }
+        let id = command.chunk.volume;
+        let known = self.known().get(&id).cloned();
+        let layer = match known {
+            Some(layer) => layer,
+            None => self.look_up(shared, id).await?,
+        };
+        let bytes = if command.op == ChunkOp::Read { command.range.length() } else { 0 };
+        let _room = layer.room.try_acquire_many(bytes.max(REQUEST_BYTES_MIN)).map_err(|_| AWAY)?;
+        let (store, backup) = (&layer.source.store.name, layer.source.backup.id);
+        match tokio::time::timeout(REQUEST_LIMIT, self.read(shared, &layer, command))
+            .await
+            .map_err(|_| AWAY)?
+        {
+            Ok(payload) => Ok(payload),
+            Err(error @ (Error::Damaged(_) | Error::NotFound(_))) => {
+                // It is no damage if the volume was flattened meanwhile, and the backup swept.
+                if self.look_up(shared, id).await?.source != layer.source {
+                    return Err(AWAY);
+                }
+                tracing::error!(store, %backup, %error, "read refused, the backup is damaged");
+                Err(Fault::Corrupt)
+            }
+            Err(error) => {
+                tracing::warn!(store, %backup, %error, "reads of a backup wait for its store");
+                Err(AWAY)
+            }
+        }
+    }
+
+    async fn read(&self, shared: &Shared, layer: &Layer, command: ChunkCommand) -> Result<Bytes, Error> {
+        let Located { store, backup } = &layer.source;
+        let open = || async { shared.stores.open(store)?.reader(backup, &self.cache).await };
+        let reader = layer.reader.get_or_try_init(open).await?;
+        let range = command.range.in_volume(command.chunk.index);
+        match command.op {
+            ChunkOp::Status => Ok(encode_extents(&reader.extents(range))),
+            ChunkOp::Changes => Ok(encode_changes(&reader.chunks())),
+            _ => reader.read(range).await,
+        }
+    }
+
+    /// Asks the metadata server, and remembers what it says.
+    async fn look_up(&self, shared: &Shared, id: VolumeId) -> Result<Arc<Layer>, Fault> {
+        let source = shared.mds.layer(id).await.map_err(|error| {
+            tracing::warn!(layer = %id, %error, "can not ask which backup a layer is");
+            AWAY
+        })?;
+        let mut known = self.known();
+        let before = known.remove(&id);
+        let source = source.ok_or(Fault::Invalid(Invalid::Gone))?;
+        let layer = before.filter(|layer| layer.source == source);
+        let layer = layer.unwrap_or_else(|| {
+            Arc::new(Layer { source, reader: OnceCell::new(), room: Semaphore::new(ROOM_BYTES) })
+        });
+        known.insert(id, Arc::clone(&layer));
+        Ok(layer)
+    }
+
+    fn known(&self) -> MutexGuard<'_, HashMap<VolumeId, Arc<Layer>>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Forgets layers that have ended, until it is dropped.
+pub(crate) async fn forget_ended(shared: Arc<Shared>) {
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        let ids: Vec<_> = shared.layers.known().keys().copied().collect();
+        for id in ids {
+            if matches!(shared.layers.look_up(&shared, id).await, Err(AWAY)) {
+                break;
+            }
+        }
+    }
+}

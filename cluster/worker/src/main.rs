@@ -1,0 +1,68 @@
+//! `spline-worker`: a worker as a process. A thin shell around [`spline_worker::Worker`].
+
+use clap::Parser;
+use prometheus_client::registry::Registry;
+use spline_process::config::address::{self, Listen};
+use spline_process::flags::exit_code;
+use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_types::ByteSize;
+use spline_worker::{Config, Worker};
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+/// Worker of a Spline cluster: flattens clones, makes backups and reads them. It keeps no state; run one or more
+#[derive(Parser)]
+#[command(name = "spline-worker", version, after_help = EXAMPLE)]
+struct Flags {
+    #[command(flatten)]
+    common: CommonFlags,
+    /// Metadata server; may be given several times
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = address::server)]
+    mds: Vec<String>,
+    /// Serve reads of backups here
+    #[arg(long, value_name = "ADDRESS", value_parser = address::listen)]
+    listen: Option<SocketAddr>,
+    /// Tell others this address instead
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<Listen>,
+    /// Bytes per second that backups and flattens copy together, such as 50M; 0: no limit
+    #[arg(long, value_name = "SIZE")]
+    task_rate: Option<ByteSize>,
+    /// Serve metrics over HTTP here
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_listen: Option<Listen>,
+}
+
+const EXAMPLE: &str = "Example:\n  spline-worker --listen 10.0.0.1:6720 --mds 10.0.0.1:6700";
+
+fn main() -> ExitCode {
+    exit_code("spline-worker", run(&environment::parse()))
+}
+
+fn run(flags: &Flags) -> anyhow::Result<()> {
+    let overrides = |config: &mut Config| {
+        if !flags.mds.is_empty() {
+            config.mds.clone_from(&flags.mds);
+        }
+        config.listen = flags.listen.unwrap_or(config.listen);
+        config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
+        config.task_rate = flags.task_rate.unwrap_or(config.task_rate);
+        config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);
+        Ok(())
+    };
+    let Some(config) = flags.common.start("worker", overrides, Config::check)? else { return Ok(()) };
+    memory::keep_freed();
+    let stop = signals::Stop::install()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let mut registry = Registry::default();
+    let scrapers = config.metrics_listen.map(metrics::listen).transpose()?;
+    let worker = runtime.block_on(Worker::start(config, &mut registry))?;
+    let _metrics = scrapers.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
+    let _announced = flags.common.announce(&format!("backups on {}", worker.address()))?;
+    stop.wait();
+    tracing::info!("stopping");
+    runtime.block_on(worker.shutdown());
+    // A directory on a file server that hangs must not keep the process alive.
+    runtime.shutdown_background();
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! Works for the metadata server: asks it for work, starts and stops attempts, and tells how far they are.
+//!
+//! Called by `Worker`. Generated types stop here and in the modules below. Attempts run on while the metadata server is away: if it has
+//! given their tasks to others meanwhile, they do no harm. It also cleans up after them, by questions.
+
+mod attempt;
+mod mds;
+mod question;
+mod translate;
+
+pub(crate) use mds::Mds;
+
+use crate::Shared;
+use attempt::Attempt;
+use spline_rpc::mds as pb;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Longest wait for the last call. Without it, tasks are given out again some seconds later.
+const LEAVE_LIMIT: Duration = Duration::from_secs(2);
+
+/// What is under way, by id. What is removed stops.
+#[derive(Default)]
+struct Work {
+    attempts: HashMap<u64, (Arc<Attempt>, AbortOnDropHandle<()>)>,
+    /// The metadata server limits their number.
+    questions: HashMap<u64, AbortOnDropHandle<()>>,
+}
+
+/// Runs at most `tasks` tasks at once, until `stop`.
+pub(crate) async fn run(shared: Arc<Shared>, tasks: u32, stop: CancellationToken) {
+    stop.run_until_cancelled(serve(&shared, tasks)).await;
+    let leave = shared.mds.poll(pb::PollWorkRequest { leaving: true, ..Default::default() });
+    if !matches!(tokio::time::timeout(LEAVE_LIMIT, leave).await, Ok(Ok(_))) {
+        tracing::info!("the metadata server was not told of the stop, it will notice it");
+    }
+}
+
+async fn serve(shared: &Arc<Shared>, tasks: u32) {
+    let (mut work, mut trouble) = (Work::default(), None);
+    loop {
+        let report = work.report(tasks);
+        shared.metrics.running.set(report.running.len() as i64);
+        match shared.mds.poll(report).await {
+            Ok(reply) => {
+                if shared.metrics.connected.set(1) == 0 {
+                    tracing::info!("the metadata server knows this worker");
+                }
+                trouble = None;
+                work.follow(shared, reply);
+            }
+            Err(failure) => {
+                shared.metrics.connected.set(0);
+                let error = Some(mds::explain(&failure));
+                if error != trouble {
+                    tracing::warn!(error, "can not ask the metadata server for work, will try again");
+                }
+                trouble = error;
+                tokio::time::sleep(mds::PAUSE).await;
+            }
+        }
+    }
+}
+
+impl Work {
+    fn report(&mut self, tasks: u32) -> pb::PollWorkRequest {
+        self.attempts.retain(|_, (_, handle)| !handle.is_finished());
+        self.questions.retain(|_, handle| !handle.is_finished());
+        pb::PollWorkRequest {
+            running: self.attempts.values().map(|(attempt, _)| attempt.report()).collect(),
+            room: tasks.saturating_sub(self.attempts.len() as u32),
+            answering: self.questions.keys().copied().collect(),
+            ..Default::default()
+        }
+    }
+
+    fn follow(&mut self, shared: &Arc<Shared>, reply: pb::PollWorkReply) {
+        for pb::TaskAttempt { task, attempt, .. } in reply.stop {
+            if self.runs(task, attempt)
+                && let Some((stopped, _)) = self.attempts.remove(&task)
+            {
+                stopped.ended(shared, "stopped");
+            }
+        }
+        for order in reply.orders {
+            if !self.runs(order.task, order.attempt) {
+                let (task, attempt) = (order.task, Arc::new(Attempt::of(&order)));
+                let handle = tokio::spawn(Arc::clone(&attempt).run(Arc::clone(shared), order));
+                self.attempts.insert(task, (attempt, AbortOnDropHandle::new(handle)));
+            }
+        }
+        for asked in reply.questions {
+            let entry = self.questions.entry(asked.id);
+            entry.or_insert_with(|| {
+                AbortOnDropHandle::new(tokio::spawn(question::run(Arc::clone(shared), asked)))
+            });
+        }
+    }
+
+    fn runs(&self, task: u64, number: u32) -> bool {
+        self.attempts.get(&task).is_some_and(|(attempt, _)| attempt.number == number)
+    }
+}

@@ -1,0 +1,171 @@
+//! One attempt at a task, from its order to the report of its end.
+
+use super::translate::{self, Failed};
+use crate::Shared;
+use crate::tasks::{self, Filled};
+use spline_backup::{Error, Job, Progress, Store};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::task_order::Work;
+use spline_types::{Era, VolumeId};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+/// Most damaged backups that an outcome names. `spline backup ls` shows all.
+const HURT_MAX: usize = 16;
+
+pub(super) struct Attempt {
+    task: u64,
+    pub(super) number: u32,
+    kind: &'static str,
+    /// A flatten counts in this, all others in `progress`.
+    filled: Filled,
+    progress: Progress,
+    has_ended: AtomicBool,
+}
+
+impl Attempt {
+    pub(super) fn of(order: &pb::TaskOrder) -> Self {
+        let kind = match order.work {
+            Some(Work::Flatten(_)) => "flatten",
+            Some(Work::Backup(_)) => "backup",
+            Some(Work::Sweep(_)) => "sweep",
+            Some(Work::Verify(_)) => "verify",
+            None => "unknown",
+        };
+        let (filled, progress, has_ended) = Default::default();
+        Self { task: order.task, number: order.attempt, kind, filled, progress, has_ended }
+    }
+
+    pub(super) fn report(&self) -> pb::TaskAttempt {
+        let Self { filled, progress, .. } = self;
+        let progress = pb::TaskProgress {
+            done_bytes: progress.done() + filled.done.load(Relaxed),
+            total_bytes: progress.total() + filled.total.load(Relaxed),
+            read_bytes: progress.read_bytes() + filled.sent.load(Relaxed),
+            sent_bytes: progress.sent_bytes() + filled.sent.load(Relaxed),
+        };
+        pb::TaskAttempt { task: self.task, attempt: self.number, progress: Some(progress) }
+    }
+
+    /// Counts and logs the end, once: an attempt that has just reported its end may still be told to stop.
+    pub(super) fn ended(&self, shared: &Shared, outcome: &'static str) {
+        if !self.has_ended.swap(true, Relaxed) {
+            shared.metrics.attempts.count(self.kind, outcome);
+            tracing::info!(
+                task = self.task,
+                attempt = self.number,
+                kind = self.kind,
+                outcome,
+                "attempt has ended"
+            );
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>, order: pb::TaskOrder) {
+        let Self { task, kind, .. } = *self;
+        tracing::info!(task, attempt = self.number, kind, "attempt begins");
+        let (outcome, failure) = match self.work(&shared, order).await {
+            Ok(outcome) => (Some(outcome), None),
+            Err(Failed(failure)) => {
+                tracing::warn!(task, kind, error = failure.message, "attempt has failed");
+                (None, Some(failure))
+            }
+        };
+        self.ended(&shared, if failure.is_none() { "done" } else { "failed" });
+        let end = pb::FinishTaskRequest { attempt: Some(self.report()), outcome, failure };
+        if let Err(error) = shared.mds.finish(end).await {
+            tracing::warn!(task, %error, "the end of an attempt was not accepted");
+        }
+    }
+
+    async fn work(&self, shared: &Shared, order: pb::TaskOrder) -> Result<pb::TaskOutcome, Failed> {
+        let store = || shared.stores.open(&translate::place(order.store));
+        match order.work.ok_or_else(Failed::unknown)? {
+            Work::Flatten(work) => {
+                let clone =
+                    shared.client.flattener(VolumeId::new(work.volume_id), work.segments, work.layers)?;
+                tasks::flatten(shared, &clone, &self.filled).await?;
+                Ok(pb::TaskOutcome::default())
+            }
+            Work::Backup(work) => self.back_up(shared, &store()?, work).await,
+            Work::Sweep(work) => Ok(self.sweep(&store()?, work).await?),
+            Work::Verify(work) => Ok(self.verify(&store()?, work).await?),
+        }
+    }
+
+    async fn back_up(
+        &self,
+        shared: &Shared,
+        store: &Store,
+        work: pb::BackupWork,
+    ) -> Result<pb::TaskOutcome, Failed> {
+        let job = Job {
+            backup: translate::backup(work.backup)?,
+            attempt: self.number,
+            era: Era::new(work.era),
+            volume_name: work.volume,
+            snapshot_name: work.name,
+            created: work.created_unix_ms / 1000,
+            scheduled: work.scheduled,
+            full: work.full,
+        };
+        let snapshot = shared.client.open_snapshot_at(job.backup.family.volume, job.era).await?;
+        let made = tasks::back_up(shared, snapshot, store, &job, &self.progress).await?;
+        let base = made.base.map(|id| id.to_string()).unwrap_or_default();
+        Ok(pb::TaskOutcome { base, mismatch: made.mismatch, ..Default::default() })
+    }
+
+    async fn sweep(&self, store: &Store, work: pb::SweepWork) -> Result<pb::TaskOutcome, Error> {
+        let running = work.running.iter().map(|id| id.parse()).collect::<Result<Vec<_>, _>>()?;
+        let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
+        for family in translate::matches(store, work.filter).await?.0 {
+            if let Some(swept) = errors.put_off(store.sweep(&family, &running, &self.progress).await)? {
+                sum.objects += swept.removed_objects;
+                sum.removed_bytes += swept.removed_bytes;
+                sum.damaged_objects += swept.damaged_objects;
+            }
+        }
+        errors.first.map_or(Ok(sum), Err)
+    }
+
+    async fn verify(&self, store: &Store, work: pb::VerifyWork) -> Result<pb::TaskOutcome, Error> {
+        let (families, only) = translate::matches(store, work.filter).await?;
+        let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
+        for family in families {
+            if let Some(found) =
+                errors.put_off(store.verify(&family, only, work.percent, &self.progress).await)?
+            {
+                sum.objects += found.objects;
+                sum.damaged_objects += found.damaged_objects;
+                sum.hurt.extend(found.hurt.iter().map(ToString::to_string));
+                sum.hurt.truncate(HURT_MAX);
+            }
+        }
+        errors.first.map_or(Ok(sum), Err)
+    }
+}
+
+/// Trouble with the backups of one volume must not keep those of the others from being swept or verified.
+#[derive(Default)]
+struct Errors {
+    first: Option<Error>,
+    unanswered_in_a_row: u32,
+}
+
+impl Errors {
+    /// After so many volumes in a row the store itself is away, and each further one would only cost its retries.
+    const UNANSWERED_MAX: u32 = 3;
+
+    fn put_off<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
+        let is_unanswered = result.as_ref().is_err_and(Error::is_transient);
+        self.unanswered_in_a_row = if is_unanswered { self.unanswered_in_a_row + 1 } else { 0 };
+        match result {
+            Err(error) if self.unanswered_in_a_row < Self::UNANSWERED_MAX => {
+                tracing::warn!(%error, "the backups of one volume are left out");
+                self.first.get_or_insert(error);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Translates between the messages of the metadata server and the words of the backup library.
+
+use crate::stores::Place;
+use spline_backup::{BackupId, BackupRef, Error, Family, Listed, Store};
+use spline_client::MetaError;
+use spline_rpc::mds as pb;
+use spline_types::{Fault, VolumeId};
+
+pub(super) fn place(store: Option<pb::BackupStore>) -> Place {
+    let pb::BackupStore { name, url, endpoint, region } = store.unwrap_or_default();
+    let given = |text: String| (!text.is_empty()).then_some(text);
+    Place { name, url, endpoint: given(endpoint), region: given(region) }
+}
+
+pub(super) fn backup(address: Option<pb::BackupAddress>) -> Result<BackupRef, Error> {
+    let pb::BackupAddress { cluster, volume_id, id } = address.unwrap_or_default();
+    Ok(BackupRef { family: Family { cluster, volume: VolumeId::new(volume_id) }, id: id.parse()? })
+}
+
+/// The families in which a filter may match, and the one backup that it names, if it does.
+pub(super) async fn matches(
+    store: &Store,
+    filter: Option<pb::BackupAddress>,
+) -> Result<(Vec<Family>, Option<BackupId>), Error> {
+    let pb::BackupAddress { cluster, volume_id, id } = filter.unwrap_or_default();
+    let id = (!id.is_empty()).then(|| id.parse()).transpose()?;
+    if !cluster.is_empty() && volume_id != 0 {
+        return Ok((vec![Family { cluster, volume: VolumeId::new(volume_id) }], id));
+    }
+    let mut families = match id {
+        Some(id) => vec![store.find(id).await?.family],
+        None => store.families().await?,
+    };
+    families.retain(|family| {
+        (cluster.is_empty() || family.cluster == cluster)
+            && (volume_id == 0 || family.volume.get() == volume_id)
+    });
+    Ok((families, id))
+}
+
+pub(super) fn listed(store: &str, listed: Listed) -> pb::VolumeBackup {
+    let described = match listed.info {
+        None => pb::VolumeBackup { unreadable: true, ..Default::default() },
+        Some(info) => pb::VolumeBackup {
+            volume: info.volume_name,
+            name: info.snapshot_name,
+            era: info.era.get(),
+            size_bytes: info.geometry.size,
+            block_size: info.geometry.block_size.bytes(),
+            created_unix_ms: info.created.saturating_mul(1000),
+            scheduled: info.scheduled,
+            stored_bytes: info.stored_bytes,
+            own_bytes: info.own_bytes,
+            ..Default::default()
+        },
+    };
+    pb::VolumeBackup {
+        id: listed.backup.id.to_string(),
+        store: store.into(),
+        cluster: listed.backup.family.cluster,
+        volume_id: listed.backup.family.volume.get(),
+        deleted: listed.deleted,
+        pins: listed.pins,
+        damaged_objects: listed.damaged_objects,
+        ..described
+    }
+}
+
+/// Why a task or a question has failed.
+pub(super) struct Failed(pub(super) pb::WorkFailure);
+
+impl Failed {
+    fn new(message: String, transient: bool) -> Self {
+        Self(pb::WorkFailure { message, transient, ..Default::default() })
+    }
+
+    /// Another worker may have a newer build.
+    pub(super) fn unknown() -> Self {
+        Self::new(
+            format!(
+                "the worker does not know this kind of work, upgrade it: version={}",
+                spline_process::VERSION
+            ),
+            true,
+        )
+    }
+}
+
+impl From<Error> for Failed {
+    fn from(error: Error) -> Self {
+        Self(pb::WorkFailure {
+            message: error.to_string(),
+            transient: error.is_transient(),
+            not_found: matches!(error, Error::NotFound(_)),
+            invalid: matches!(error, Error::Invalid(_)),
+        })
+    }
+}
+
+impl From<MetaError> for Failed {
+    fn from(error: MetaError) -> Self {
+        Self::new(error.to_string(), matches!(error.fault(), Fault::Unavailable(_)))
+    }
+}
+
+impl From<Fault> for Failed {
+    fn from(fault: Fault) -> Self {
+        let message = match fault {
+            Fault::Corrupt => "data below the volume is damaged: check a backup with `spline backup verify`, a snapshot with \
+                               `spline cluster scrub`".into(),
+            _ => format!("{fault}: {}", fault.remedy()),
+        };
+        Self::new(message, matches!(fault, Fault::Unavailable(_) | Fault::NoSpace | Fault::Internal))
+    }
+}

@@ -1,0 +1,73 @@
+//! Flattens a clone, or backs a snapshot up, at the worker's pace.
+//!
+//! Called by `service`. Must not know attempts: each function may be dropped at any time, and may run on two workers at once.
+
+use crate::Shared;
+use crate::pace::Pace;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use spline_backup::{Error, Job, Outcome, Progress, Source, Store};
+use spline_client::{Flattener, SnapshotReader};
+use spline_types::limits::CHUNK_BYTES;
+use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Chunks that one flatten fills at once: enough to keep the three copysets of a segment busy.
+const CHUNKS_AT_ONCE: usize = 4;
+
+/// How far a flatten is, in bytes.
+#[derive(Default)]
+pub(crate) struct Filled {
+    pub(crate) done: AtomicU64,
+    pub(crate) total: AtomicU64,
+    pub(crate) sent: AtomicU64,
+}
+
+/// Fills all chunks. One that an earlier attempt has filled costs one request.
+pub(crate) async fn flatten(shared: &Shared, clone: &Flattener, filled: &Filled) -> Result<(), Fault> {
+    let chunks = clone.chunks();
+    filled.total.store(chunks.len() as u64 * u64::from(CHUNK_BYTES), Relaxed);
+    let fill = |chunk| async move {
+        let sent = clone.fill(chunk).await?;
+        filled.done.fetch_add(CHUNK_BYTES.into(), Relaxed);
+        filled.sent.fetch_add(sent, Relaxed);
+        shared.metrics.flattened_bytes.inc_by(sent);
+        shared.pace.take(sent).await;
+        Ok(())
+    };
+    stream::iter(chunks).map(Ok).try_for_each_concurrent(CHUNKS_AT_ONCE, fill).await
+}
+
+/// Makes a backup, and closes the snapshot.
+pub(crate) async fn back_up(
+    shared: &Shared,
+    snapshot: SnapshotReader,
+    store: &Store,
+    job: &Job,
+    progress: &Progress,
+) -> Result<Outcome, Error> {
+    let source = Paced { snapshot, pace: &shared.pace };
+    let outcome = store.back_up(job, &source, progress).await;
+    source.snapshot.close().await;
+    outcome
+}
+
+struct Paced<'a> {
+    snapshot: SnapshotReader,
+    pace: &'a Pace,
+}
+
+impl Source for Paced<'_> {
+    fn geometry(&self) -> Geometry {
+        self.snapshot.geometry()
+    }
+
+    async fn changes(&self, since: Option<Era>) -> Result<Vec<ChunkChanges>, Fault> {
+        self.snapshot.changes(since).await
+    }
+
+    async fn read(&self, range: ByteRange) -> Result<Bytes, Fault> {
+        self.pace.take(range.length()).await;
+        self.snapshot.read(range).await
+    }
+}
