@@ -1,4 +1,4 @@
-//! `spline dev`: metadata server, three chunkservers and a gateway in this process, and a nebd process per export.
+//! `spline dev`: metadata server, three chunkservers, a gateway and a worker in this process, and a nebd process per export.
 //!
 //! Called by `main`. Modules in the order of a start: [`state`] (the directory and what is remembered) → [`parts`]
 //! (what runs in this process) → [`exports`] (nebd processes, kept alive) → [`check`] or [`instructions`].
@@ -47,8 +47,7 @@ pub fn run(wanted: &args::Dev, output: Output) -> anyhow::Result<()> {
     let parts = runtime.block_on(Parts::start(&dir, wanted.copysets))?;
     // Until here a signal ends the process at once. That does no harm, because nobody is served yet and all parts survive a crash.
     let stop = Stop::install().context("can not handle SIGTERM and SIGINT")?;
-    let until = || runtime.block_on(until_stopped(stop, &parts));
-    let outcome = serve(wanted, output, &dir, &runtime, began, until);
+    let outcome = serve(wanted, output, &dir, &runtime, began, &parts, stop);
     runtime.block_on(parts.shutdown());
     outcome
 }
@@ -60,7 +59,8 @@ fn serve(
     dir: &DevDir,
     runtime: &tokio::runtime::Runtime,
     began: Instant,
-    until: impl FnOnce() -> anyhow::Result<()>,
+    parts: &Parts,
+    stop: Stop,
 ) -> anyhow::Result<()> {
     let (name, size) = if wanted.check { CHECK_VOLUME } else { FIRST_VOLUME };
     let (left, next_volume) = runtime.block_on(ready_volume(dir, name, size))?;
@@ -81,9 +81,11 @@ fn serve(
     let outcome = match wanted.check {
         true => check::run(dir, &spec, &address, left, output),
         false => {
-            output
-                .print(&instructions::facts(dir, &spec, next_volume, began.elapsed()), instructions::human)?;
-            until()
+            output.print(
+                &instructions::facts(dir, parts, &spec, next_volume, began.elapsed()),
+                instructions::human,
+            )?;
+            runtime.block_on(until_stopped(stop, parts))
         }
     };
     exports.stop();
@@ -110,6 +112,10 @@ async fn until_stopped(stop: Stop, parts: &Parts) -> anyhow::Result<()> {
 async fn ready_volume(dir: &DevDir, name: &str, size: ByteSize) -> anyhow::Result<(Option<u64>, String)> {
     let mds = MdsClient::connect(&[dir.state().mds.to_string()]).await?;
     parts::wait_until_led(&mds, START_LIMIT).await?;
+    // A cluster with volumes keeps its level, so that the build before can still open it.
+    if mds.status().await?.volumes == 0 {
+        parts::raise_level(&mds, START_LIMIT).await?;
+    }
     let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;
     let is_for_check = name.as_str() == CHECK_VOLUME.0;
     let left = match mds.find(&name).await? {

@@ -2,6 +2,7 @@
 //!
 //! Called by `dev`. Must not know how anything is started.
 
+use super::parts::Parts;
 use super::state::DevDir;
 use crate::nebd::status::Kind;
 use crate::nebd::{NebdSpec, files};
@@ -29,7 +30,7 @@ pub struct Facts {
     pub gateway_admin: SocketAddr,
     /// Directory of nebd's status files.
     pub runtime_dir: PathBuf,
-    /// Metrics pages: metadata server, chunkservers, gateway.
+    /// Metrics pages: metadata server, chunkservers, gateway, worker.
     pub metrics: Vec<String>,
     /// Directory of everything.
     pub dir: PathBuf,
@@ -38,7 +39,7 @@ pub struct Facts {
 }
 
 /// Collects the facts.
-pub fn facts(dir: &DevDir, spec: &NebdSpec, next_volume: String, took: Duration) -> Facts {
+pub fn facts(dir: &DevDir, parts: &Parts, spec: &NebdSpec, next_volume: String, took: Duration) -> Facts {
     let state = dir.state();
     Facts {
         uri: spec.place(),
@@ -48,7 +49,7 @@ pub fn facts(dir: &DevDir, spec: &NebdSpec, next_volume: String, took: Duration)
         gateway: spec.gateway.clone(),
         gateway_admin: state.gateway,
         runtime_dir: dir.runtime_dir(),
-        metrics: state.metrics.iter().map(|address| format!("http://{address}/metrics")).collect(),
+        metrics: parts.metrics().map(|address| format!("http://{address}/metrics")).collect(),
         dir: dir.root().to_owned(),
         ready_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
     }

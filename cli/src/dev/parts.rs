@@ -1,4 +1,4 @@
-//! The parts that `spline dev` runs in its own process: metadata server, chunkservers, gateway.
+//! The parts that `spline dev` runs in its own process: metadata server, chunkservers, gateway, worker.
 //!
 //! Called by `dev`. Knows the parts' configs. Must not know what the parts do.
 
@@ -12,8 +12,9 @@ use spline_chunkserver::Chunkserver;
 use spline_gateway::Gateway;
 use spline_mds::Mds;
 use spline_process::metrics::{self, Endpoint};
+use spline_worker::Worker;
 use std::future::poll_fn;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -31,7 +32,8 @@ pub struct Parts {
     mds: Mds,
     chunkservers: Vec<Chunkserver>,
     gateway: Gateway,
-    _metrics: Vec<Endpoint>,
+    worker: Worker,
+    metrics: Vec<Endpoint>,
 }
 
 impl Parts {
@@ -41,7 +43,10 @@ impl Parts {
     /// Which part could not be started, and why.
     pub async fn start(dir: &DevDir, copysets: u32) -> anyhow::Result<Self> {
         let state = dir.state();
-        let mut pages = Pages { addresses: state.metrics.iter().copied(), endpoints: Vec::new() };
+        // The state file names no ports of the worker, because earlier builds would refuse it.
+        let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let mut pages =
+            Pages { addresses: state.metrics.into_iter().chain([anywhere]), endpoints: Vec::new() };
 
         let mut registry = Registry::default();
         let settings = json!({
@@ -66,7 +71,22 @@ impl Parts {
         let gateway =
             Gateway::start(config(settings)?, &mut registry).await.context("can not start the gateway")?;
         pages.serve(registry)?;
-        Ok(Self { mds, chunkservers, gateway, _metrics: pages.endpoints })
+
+        let mut registry = Registry::default();
+        let settings = spline_worker::Config {
+            mds: vec![state.mds.to_string()],
+            listen: anywhere,
+            advertise: None,
+            ..spline_process::config::load(dir.worker_config().as_deref())?
+        };
+        let worker = Worker::start(settings, &mut registry).await.context("can not start the worker")?;
+        pages.serve(registry)?;
+        Ok(Self { mds, chunkservers, gateway, worker, metrics: pages.endpoints })
+    }
+
+    /// The addresses of the metrics pages.
+    pub fn metrics(&self) -> impl Iterator<Item = SocketAddr> {
+        self.metrics.iter().map(Endpoint::address)
     }
 
     /// Waits until a part fails, and returns which one and why.
@@ -88,6 +108,7 @@ impl Parts {
     /// Stops all parts, from the guest's side down.
     pub async fn shutdown(self) {
         self.gateway.shutdown().await;
+        self.worker.shutdown().await;
         for chunkserver in self.chunkservers {
             chunkserver.shutdown().await;
         }
@@ -161,6 +182,22 @@ impl<I: Iterator<Item = SocketAddr>> Pages<I> {
 /// A part's config: its defaults, with `settings` on top.
 fn config<T: DeserializeOwned>(settings: serde_json::Value) -> anyhow::Result<T> {
     serde_json::from_value(settings).context("a part refuses its settings")
+}
+
+/// Gives the cluster the newest level, which snapshots need.
+///
+/// # Errors
+/// Why that is still refused once `limit` has passed.
+pub async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
+    let deadline = Instant::now() + limit;
+    // It is refused until every chunkserver has reported.
+    while let Err(error) = mds.upgrade_cluster(false).await {
+        if Instant::now() > deadline {
+            return Err(error.context("can not raise the level of the new cluster"));
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+    Ok(())
 }
 
 /// Waits until every copyset has a leader.

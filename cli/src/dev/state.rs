@@ -146,6 +146,11 @@ impl DevDir {
         self.root.join(GATEWAY_SOCKET)
     }
 
+    /// Settings of the worker, if the user has written some, such as the keys of a store.
+    pub fn worker_config(&self) -> Option<PathBuf> {
+        Some(self.root.join("worker.toml")).filter(|path| path.exists())
+    }
+
     /// Socket of an export.
     pub fn export_socket(&self, export: &str) -> PathBuf {
         self.root.join(format!("{export}.sock"))
