@@ -35,10 +35,13 @@ DESTDIR ?=
 PREFIX ?= /usr
 # The binaries to install.
 BIN_DIR ?= $${CARGO_TARGET_DIR:-target}/release
-BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd
+BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker
+# Those that the last released commit has.
+RELEASED_BINARIES = $(filter-out spline-worker,$(BINARIES))
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
-	spline-chunkserver@.service spline-mds.service spline.target
-# Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them.
+	spline-chunkserver@.service spline-mds.service spline-worker.service spline.target
+# Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
+# which only root may read.
 CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $${CARGO_TARGET_DIR:-target}/debian
@@ -72,11 +75,11 @@ soak: cargo tools upgrade
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
 released: cargo
 	@set -e; dir="$(RELEASED_DIR)"; missing=""; \
-	for name in $(BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
+	for name in $(RELEASED_BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
 	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
 	mkdir -p "$$dir/source"; git archive "$(RELEASED)" | tar -x -C "$$dir/source"; \
-	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
-	for name in $(BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
+	$(CARGO) build --release --workspace --locked $(RELEASED_BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
+	for name in $(RELEASED_BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
 
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
 upgrade: released build
@@ -122,6 +125,7 @@ install: paths
 	for name in $(CONFIGS); do \
 		test -e "$(DESTDIR)/etc/spline/$$name" || install -m 644 systemd/config/$$name "$(DESTDIR)/etc/spline/$$name" || exit 1; \
 	done
+	test -e "$(DESTDIR)/etc/spline/worker.toml" || install -m 600 systemd/config/worker.toml "$(DESTDIR)/etc/spline"
 	@test -n "$(DESTDIR)" || echo "installed; next: systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload, then see docs/systemd.md"
 
 # Keeps configuration, data and users.

@@ -66,6 +66,15 @@ pub enum Command {
     /// Commands on clones.
     #[command(flatten)]
     Clones(crate::clone::CloneCommand),
+    /// Copy into a clone what it still reads from its parent or backup, also while it is in use. Needs a worker
+    #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::exit::HELP))]
+    Flatten(crate::task::Flatten),
+    /// Back volumes up to S3 or a directory, and restore them. Needs a worker
+    #[command(subcommand, after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::exit::HELP))]
+    Backup(crate::volume_backup::VolumeBackupCommand),
+    /// List, wait for and cancel what the workers do
+    #[command(subcommand, after_help = format!("Example:\n  spline task ls\n\n{}", crate::exit::HELP))]
+    Task(crate::task::TaskCommand),
     /// Serve volumes to NBD clients
     #[command(subcommand, after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock")]
     Nbd(Nbd),

@@ -4,6 +4,7 @@
 //! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
 //! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
+//! [`volume_backup`], [`schedule`], [`task`],
 //! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
 //! [`shell`] → [`progress`], [`output`], [`exit`].
 
@@ -25,13 +26,16 @@ pub mod nbd_client;
 pub mod nebd;
 pub mod output;
 pub mod progress;
+pub mod schedule;
 pub mod service;
 pub mod shell;
 pub mod snapshot;
+pub mod task;
 pub mod top;
 pub mod transfer;
 pub mod vhost;
 pub mod volume;
+pub mod volume_backup;
 
 use clap::CommandFactory;
 use output::{Output, WrongUsage};
@@ -87,6 +91,9 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Volume(command) => block_on(volume::run(command, &cli.global.mds, output)),
         args::Command::Snapshot(command) => block_on(snapshot::run(command, &cli.global.mds, output)),
         args::Command::Clones(command) => block_on(clone::run(command, &cli.global.mds, output)),
+        args::Command::Flatten(wanted) => block_on(task::flatten(wanted, &cli.global.mds, output)),
+        args::Command::Backup(command) => block_on(volume_backup::run(command, &cli.global.mds, output)),
+        args::Command::Task(command) => block_on(task::run(command, &cli.global.mds, output)),
         args::Command::Cluster(command) => block_on(cluster::run(command, &cli.global.mds, output)),
         args::Command::Mds(command) => block_on(members::run(command, &cli.global.mds, output)),
         args::Command::Gateway(command) => block_on(gateway::run(command, output)),

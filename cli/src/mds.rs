@@ -3,10 +3,12 @@
 //! Called by the commands. Must not know how results are printed.
 
 pub mod activity;
+pub(crate) mod backups;
 pub mod disks;
 pub mod members;
 pub mod recovery;
 pub mod snapshots;
+pub(crate) mod tasks;
 
 use crate::args::GATEWAY_ADMIN;
 use crate::args::value::ItsSnapshots;

@@ -72,6 +72,11 @@ pub enum SnapshotCommand {
     /// Give a volume the content of one of its snapshots. The volume must not be exported. Its size and its newer snapshots stay
     #[command(after_help = "Example:\n  spline snapshot rollback vm1@monday")]
     Rollback(RollBack),
+    /// Make snapshots of a volume regularly, and delete the old ones of these; or show such schedules
+    #[command(
+        after_help = "Examples:\n  spline snapshot schedule vm1 every 1h keep 24 hourly 7 daily\n  spline snapshot schedule vm1 off\n  spline snapshot schedule"
+    )]
+    Schedule(crate::schedule::Wanted),
 }
 
 /// What to roll back, and whether to wait for it.
@@ -121,6 +126,7 @@ pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> an
             let renamed = client.rename_snapshot(&name, &sibling(&name, &new_name)?).await?;
             output.print(&renamed, |renamed| format!("renamed {name} to {}", renamed.full_name()))
         }
+        SnapshotCommand::Schedule(wanted) => crate::schedule::run(&client, wanted, None, output).await,
         SnapshotCommand::Rollback(wanted) => roll_back(&client, wanted, output).await,
     }
 }

@@ -46,10 +46,26 @@ pub fn load<T: DeserializeOwned + Default>(path: Option<&Path>) -> anyhow::Resul
         text = text.replace('\r', "\n");
     }
     toml::from_str(&text).map_err(|error| {
+        if has_keys(&text) {
+            let before = error.span().map_or(0, |span| text.floor_char_boundary(span.start));
+            let (line, why) = (1 + text[..before].matches('\n').count(), error.message());
+            // What stands before these words may quote a value.
+            let plain = why.rfind(" expected ").or_else(|| why.find("missing field"));
+            let why = plain.map_or("check its quotes and its value", |at| why[at..].trim());
+            return anyhow::anyhow!(
+                "config file is refused: path={shown} line {line}, not shown because the file has keys: {why}"
+            );
+        }
         let place = error.span().map(|span| place(&text, span.start)).unwrap_or_default();
         let why = error.message().replace('\n', ", ").replace("a sequence", "a list in [ ]");
         anyhow::anyhow!("config file is refused: path={shown}{place}: {why}")
     })
+}
+
+/// Whether a file has the keys of a store. Errors go to logs, so they must not quote it.
+fn has_keys(text: &str) -> bool {
+    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    lines.any(|line| ["[keys", "access_key", "secret_key"].iter().any(|word| line.contains(word)))
 }
 
 /// Decodes the text of a file: UTF-8, or UTF-16 with a byte order mark.

@@ -7,7 +7,8 @@ use std::process::Command;
 
 /// Time limit in seconds. The commands need far less.
 const LIMIT: &str = "240";
-const BINARIES: [&str; 5] = ["spline", "spline-mds", "spline-chunkserver", "spline-gateway", "spline-nebd"];
+const BINARIES: [&str; 6] =
+    ["spline", "spline-mds", "spline-chunkserver", "spline-gateway", "spline-nebd", "spline-worker"];
 
 /// The shell blocks of a page, in order.
 fn blocks(page: &str) -> Vec<String> {

@@ -63,6 +63,7 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         ("[[ceph]] of spline-gateway", "spline-gateway", "[[ceph]]\n"),
         ("spline-chunkserver", "spline-chunkserver", ""),
         ("spline-mds", "spline-mds", ""),
+        ("spline-worker", "spline-worker", ""),
     ] {
         let section_of = |table: &Table| {
             ["export", "limit", "ceph"].iter().find_map(|name| table.get(*name)?.get(0).cloned())

@@ -57,11 +57,6 @@ impl Cluster {
 
 /// Refuses unless every chunkserver has reported that it knows `next`, except those that were declared lost.
 fn may_follow(state: &MetaState, topology: &Topology, next: Level, now: Instant) -> Result<(), Refusal> {
-    if topology.is_starting(now) {
-        return Err(Refusal::unavailable(
-            "this metadata server has just started, and has not heard from all chunkservers yet: try again in some seconds",
-        ));
-    }
     let knows = |id| {
         let report = topology.server(id).and_then(|server| server.report.as_ref());
         // Another build may have been installed on a chunkserver that is silent.
@@ -71,6 +66,11 @@ fn may_follow(state: &MetaState, topology: &Topology, next: Level, now: Instant)
         .filter(|server| !server.gone && !knows(server.id))
         .map(|server| server.id.to_string())
         .collect();
+    if (!old.is_empty() || state.chunkservers().next().is_none()) && topology.is_starting(now) {
+        return Err(Refusal::unavailable(
+            "this metadata server has just started, and has not heard from all chunkservers yet: try again in some seconds",
+        ));
+    }
     match old.as_slice() {
         [] => Ok(()),
         old => Err(Refusal::precondition(format!(

@@ -75,6 +75,10 @@ fn units_make_a_cluster_that_survives_kills_upgrades_and_a_reboot() -> anyhow::R
     wait_until("the cluster's level to be raised", LIMIT, || {
         machine.run("spline", &["cluster", "upgrade"]).map(Some)
     })?;
+    machine.run("install", &["-d", "-o", "spline", "/var/lib/spline/backups"])?;
+    machine.systemctl(&["enable", "--now", "spline-worker"])?;
+    machine.run("spline", &["backup", "store", "add", "local", "/var/lib/spline/backups"])?;
+    machine.run("spline", &["backup", "create", "disk0"])?;
     load.wait_for_beats(BEATS)?;
     load.finish()?;
     let sum = machine

@@ -5,12 +5,13 @@ use anyhow::{Context, ensure};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const UNITS: [&str; 6] = [
+const UNITS: [&str; 7] = [
     "spline-gateway.socket",
     "spline-gateway.service",
     "spline-nebd@vm.service",
     "spline-chunkserver@disk0.service",
     "spline-mds.service",
+    "spline-worker.service",
     "spline.target",
 ];
 /// Highest accepted score of `systemd-analyze security` for each service. The tool calls this "OK".
@@ -70,6 +71,7 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
     for (program, config) in [
         ("spline-gateway", "gateway.toml"),
         ("spline-mds", "mds.toml"),
+        ("spline-worker", "worker.toml"),
         ("spline-chunkserver", "chunkserver/disk0.toml.example"),
         ("spline-nebd", "nebd/guest0.toml.example"),
     ] {
@@ -87,6 +89,7 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
         ("/run/spline/admin.sock", "spline:spline 666"),
         ("/run/spline/nebd/first.sock", "spline-nebd:spline-nebd 660"),
         ("/run/spline/nebd/second.vhost.sock", "spline-nebd:spline-nebd 660"),
+        ("/etc/spline/worker.toml", "root:root 600"),
         ("/var/lib/spline/images", "spline:spline 750"),
     ] {
         let found = machine.run("stat", &["--format=%U:%G %a", path])?;

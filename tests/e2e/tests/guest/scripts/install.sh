@@ -9,7 +9,7 @@ mount -o loop "$1" "$root"
 mount -o loop,ro "$2/tools.ext4" "$tools"
 
 mkdir "$root/stripped"
-for program in "$4"/spline "$4"/spline-mds "$4"/spline-chunkserver "$4"/spline-gateway "$4"/spline-nebd; do
+for program in "$4"/spline "$4"/spline-mds "$4"/spline-chunkserver "$4"/spline-gateway "$4"/spline-nebd "$4"/spline-worker; do
 	strip -o "$root/stripped/${program##*/}" "$program"
 done
 make --silent --directory "$3" install DESTDIR="$root" PREFIX=/usr BIN_DIR="$root/stripped"

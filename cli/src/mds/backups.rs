@@ -1,0 +1,162 @@
+//! The calls on backups of volumes, and on their stores. Without a store's name, the metadata server finds the one that is meant.
+
+use super::tasks::{LIST_BYTES_MAX, Task, twin, twins};
+use super::{MdsClient, SILENCE, Volume, volume};
+use spline_rpc::leader::{Call, Leader, Repeat};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::backups_client::BackupsClient;
+use spline_types::{ByteSize, VolumeName};
+use std::time::Duration;
+use tonic::{Request, Response, Status, transport::Channel};
+
+/// Longest call: the minute for which the metadata server waits for a worker, and an election.
+const RELAY_LIMIT: Duration = Duration::from_secs(70);
+
+twin! { BackupStore { name: String, url: String, endpoint: String, region: String } }
+twin! { CreateBackupReply { id: String, existed: bool, store: String; task: Task } }
+twin! { VolumeBackup {
+    id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String, era: u64, size_bytes: u64,
+    block_size: u32, created_unix_ms: u64, scheduled: bool, stored_bytes: u64, own_bytes: u64, deleted: bool,
+    pins: Vec<String>, damaged_objects: u64, unreadable: bool
+} }
+
+/// A volume that was made from a backup.
+#[derive(serde::Serialize)]
+pub(crate) struct Restored {
+    pub(crate) volume: Volume,
+    /// The flatten, if one is under way.
+    pub(crate) task: Option<u64>,
+    pub(crate) existed: bool,
+}
+
+impl MdsClient {
+    /// Returns whether it existed.
+    pub(crate) async fn add_store(&self, store: BackupStore) -> anyhow::Result<bool> {
+        let BackupStore { name, url, endpoint, region } = store;
+        let request = pb::BackupStore { name, url, endpoint, region };
+        let asked = self
+            .relay(Repeat::Harmless, request, |mut to, request| async move { to.add_store(request).await });
+        Ok(asked.await?.existed)
+    }
+
+    pub(crate) async fn stores(&self) -> anyhow::Result<Vec<BackupStore>> {
+        let asked = self.look(pb::ListStoresRequest {}, |to, request| async {
+            BackupsClient::new(to).list_stores(request).await
+        });
+        Ok(twins(asked.await?.stores))
+    }
+
+    /// Returns whether it existed.
+    pub(crate) async fn remove_store(&self, name: String) -> anyhow::Result<bool> {
+        let asked = self.ensure(pb::RemoveStoreRequest { name }, |to, request| async {
+            BackupsClient::new(to).remove_store(request).await
+        });
+        Ok(asked.await?.existed)
+    }
+
+    pub(crate) async fn create_backup(
+        &self,
+        source: &VolumeName,
+        store: Option<String>,
+        name: Option<String>,
+        full: bool,
+    ) -> anyhow::Result<CreateBackupReply> {
+        let repeat =
+            if name.is_some() || source.snapshot().is_some() { Repeat::Harmless } else { Repeat::Never };
+        let (store, name) = (store.unwrap_or_default(), name.unwrap_or_default());
+        let request = pb::CreateBackupRequest { source: source.to_string(), store, name, full };
+        let asked = self.relay(repeat, request, |mut to, request| async move { to.create(request).await });
+        Ok(asked.await?.into())
+    }
+
+    pub(crate) async fn backups(
+        &self,
+        store: Option<String>,
+        volume: Option<VolumeName>,
+    ) -> anyhow::Result<Vec<VolumeBackup>> {
+        let volume = volume.map(|name| name.to_string()).unwrap_or_default();
+        let request = pb::ListBackupsRequest { store: store.unwrap_or_default(), volume };
+        let asked =
+            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.list(request).await });
+        Ok(twins(asked.await?.backups))
+    }
+
+    /// Deletes a backup, or only a pin of it. Returns whether that existed.
+    pub(crate) async fn delete_backup(
+        &self,
+        id: &str,
+        store: Option<String>,
+        pin: Option<String>,
+    ) -> anyhow::Result<bool> {
+        let (store, pin) = (store.unwrap_or_default(), pin.unwrap_or_default());
+        let request = pb::DeleteBackupRequest { id: id.into(), store, pin };
+        let asked =
+            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.delete(request).await });
+        Ok(asked.await?.existed)
+    }
+
+    pub(crate) async fn restore_backup(
+        &self,
+        id: &str,
+        store: Option<String>,
+        name: &VolumeName,
+        lazy: bool,
+        size: Option<ByteSize>,
+    ) -> anyhow::Result<Restored> {
+        let (store, size_bytes) = (store.unwrap_or_default(), size.unwrap_or_default().0);
+        let request =
+            pb::RestoreBackupRequest { id: id.into(), store, volume: name.to_string(), lazy, size_bytes };
+        let asked =
+            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.restore(request).await });
+        let reply = asked.await?;
+        Ok(Restored {
+            volume: volume(reply.volume.unwrap_or_default()),
+            task: reply.task.map(|task| task.id),
+            existed: reply.existed,
+        })
+    }
+
+    pub(crate) async fn verify_backups(
+        &self,
+        store: Option<String>,
+        id: Option<String>,
+        percent: u32,
+    ) -> anyhow::Result<Task> {
+        let request = pb::VerifyBackupsRequest {
+            store: store.unwrap_or_default(),
+            id: id.unwrap_or_default(),
+            percent,
+        };
+        let asked =
+            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.verify(request).await });
+        Ok(asked.await?.into())
+    }
+
+    pub(crate) async fn sweep_store(
+        &self,
+        store: Option<String>,
+        all_clusters: bool,
+    ) -> anyhow::Result<Task> {
+        let request = pb::SweepStoreRequest { store: store.unwrap_or_default(), all_clusters };
+        let asked =
+            self.relay(Repeat::Harmless, request, |mut to, request| async move { to.sweep(request).await });
+        Ok(asked.await?.into())
+    }
+
+    /// As [`change`](Self::change), for a call that may wait for a store.
+    async fn relay<M: Clone, T, F>(
+        &self,
+        repeat: Repeat,
+        message: M,
+        send: impl Fn(BackupsClient<Channel>, Request<M>) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = Call { cluster: self.home.as_ref().map(|home| &home.cluster), repeat };
+        let leader = Leader::new(self.addresses.clone(), RELAY_LIMIT).with_silence(SILENCE);
+        let send =
+            |to, request| send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request);
+        self.explain(leader.ask(call, message, send).await)
+    }
+}

@@ -1,0 +1,56 @@
+//! `spline snapshot schedule` and `spline backup schedule`.
+//!
+//! Called by those commands. Must not know what a rule means: the metadata server reads it.
+
+use crate::args::value;
+use crate::mds::{MdsClient, tasks::Schedule};
+use crate::output::{Output, ago, table, unix_ms};
+use spline_types::VolumeName;
+
+/// Which schedule to set, or which ones to show.
+#[derive(clap::Args, Debug)]
+pub struct Wanted {
+    /// The volume. Without it, the schedules of all volumes are shown
+    #[arg(value_parser = value::volume)]
+    volume: Option<VolumeName>,
+    /// When to run (in UTC) and what to keep, or `off`. Without it, the volume's schedule is shown
+    rule: Vec<String>,
+}
+
+/// `store` is `None` for snapshots, and empty for backups to a store that is not named.
+pub(crate) async fn run(
+    client: &MdsClient,
+    wanted: Wanted,
+    store: Option<String>,
+    output: Output,
+) -> anyhow::Result<()> {
+    let volume = wanted.volume.map(|name| name.to_string()).unwrap_or_default();
+    if wanted.rule.is_empty() {
+        let mut found = client.schedules(volume, store.is_some()).await?;
+        found.retain(|it| store.as_ref().is_none_or(|store| store.is_empty() || *store == it.store));
+        return output.print(&found, |found| list(found, unix_ms()));
+    }
+    let set = client.set_schedule(volume.clone(), store, wanted.rule.join(" ")).await?;
+    output.print(&set, |set| match set {
+        Some(_) => list(set.as_slice(), unix_ms()),
+        None => format!("the schedule of {volume} is off; what it has made stays"),
+    })
+}
+
+fn list(schedules: &[Schedule], now_ms: u64) -> String {
+    if schedules.is_empty() {
+        return "no schedules".into();
+    }
+    let row = |it: &Schedule| {
+        let makes = if it.store.is_empty() { "snapshots".into() } else { format!("backups to {}", it.store) };
+        let next = match it.next_unix_ms.checked_sub(now_ms) {
+            Some(ms) => format!("in {}", ago(ms).trim_end_matches(" ago")),
+            None => "now".into(),
+        };
+        let last =
+            if it.last_unix_ms == 0 { "never".into() } else { ago(now_ms.saturating_sub(it.last_unix_ms)) };
+        let failed = if it.error.is_empty() { "" } else { ", failed: " };
+        vec![it.volume.clone(), makes, it.rule.clone(), next, last + failed + &it.error]
+    };
+    table(&["volume", "makes", "rule", "next", "last"], &[], schedules.iter().map(row))
+}

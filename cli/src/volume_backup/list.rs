@@ -1,0 +1,95 @@
+//! `spline backup ls`
+
+use crate::args::value;
+use crate::mds::{MdsClient, backups::VolumeBackup};
+use crate::output::{Output, ago, table, unix_ms};
+use spline_types::{ByteSize, VolumeName};
+use std::collections::BTreeMap;
+
+/// Digits of a cluster's id that are shown: enough to tell those of one store apart.
+const CLUSTER_DIGITS: usize = 8;
+
+/// Which backups to list.
+#[derive(clap::Args, Debug)]
+pub struct Wanted {
+    /// Only those of this volume
+    #[arg(value_parser = value::volume)]
+    volume: Option<VolumeName>,
+    /// Only those in this store
+    #[arg(long)]
+    store: Option<String>,
+    /// Only those of the cluster whose id begins like this
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
+    /// Only the newest one of each volume that is neither deleted nor known to be damaged
+    #[arg(long)]
+    latest: bool,
+}
+
+pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> anyhow::Result<()> {
+    let mut found = client.backups(wanted.store, wanted.volume).await?;
+    found.retain(|it| wanted.cluster.as_ref().is_none_or(|start| it.cluster.starts_with(start)));
+    if wanted.latest {
+        for it in found.iter().filter(|it| !it.deleted && is_damaged(it)) {
+            output.warn(&format!("a damaged backup is left out: backup={} volume={}", it.id, it.volume));
+        }
+        found = latest(found);
+    }
+    output.print(&found, |found| list(found, unix_ms()))
+}
+
+fn is_damaged(backup: &VolumeBackup) -> bool {
+    backup.unreadable || backup.damaged_objects > 0
+}
+
+/// Goes by id and era, because volumes are renamed and clocks jump.
+fn latest(mut all: Vec<VolumeBackup>) -> Vec<VolumeBackup> {
+    all.retain(|it| !it.deleted && !is_damaged(it));
+    all.sort_by_key(|it| it.era);
+    let mut newest = BTreeMap::new();
+    newest.extend(all.into_iter().map(|it| ((it.cluster.clone(), it.volume_id), it)));
+    newest.into_values().collect()
+}
+
+fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
+    if backups.is_empty() {
+        return "no backups".into();
+    }
+    let row = |it: &VolumeBackup| {
+        let [size, stored, own] =
+            [it.size_bytes, it.stored_bytes, it.own_bytes].map(|bytes| ByteSize(bytes).to_string());
+        let name = if it.name.is_empty() { "-" } else { &it.name };
+        let created = ago(now_ms.saturating_sub(it.created_unix_ms));
+        let mut row = vec![it.id.clone(), it.volume.clone(), name.into(), created, size, stored, own];
+        if it.unreadable {
+            row[1..].fill("?".into());
+        }
+        let notes = [(is_damaged(it), "DAMAGED"), (it.deleted, "deleted"), (it.scheduled, "scheduled")];
+        let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
+        let notes: Vec<_> = notes.chain(it.pins.iter().map(|pin| format!("pin {pin}"))).collect();
+        row.extend([it.store.clone(), it.cluster.chars().take(CLUSTER_DIGITS).collect(), notes.join(", ")]);
+        row
+    };
+    let header = ["id", "volume", "name", "created", "size", "stored", "added", "store", "cluster", "note"];
+    table(&header, &[4, 5, 6], backups.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_is_the_newest_usable_one_of_each_volume_of_each_cluster() {
+        let of = |cluster: &str, volume_id, era| VolumeBackup {
+            cluster: cluster.into(),
+            volume_id,
+            era,
+            ..Default::default()
+        };
+        let damaged = VolumeBackup { damaged_objects: 1, ..of("a", 1, 8) };
+        let deleted = VolumeBackup { deleted: true, ..of("a", 1, 9) };
+        let found =
+            latest(vec![of("a", 1, 7), of("a", 1, 6), damaged, deleted, of("a", 2, 1), of("b", 1, 2)]);
+        assert_eq!(found.iter().map(|it| it.era).collect::<Vec<_>>(), [7, 1, 2]);
+    }
+}
