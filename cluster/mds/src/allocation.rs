@@ -64,17 +64,25 @@ impl Allocator {
         let disks: Disks = state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.take_if(|list| !list.holds(state, &disks, now));
-        let list = kept.get_or_insert_with(|| Shortlist::new(state, topology, disks, now));
-        match (list.take(), state.copyset_count()) {
-            (Some(segment), _) => Ok(segment.written(state.format_level())),
-            (None, 0) => Err(Refusal::unavailable(format!(
-                "the cluster has no copysets yet, start chunkservers in distinct zones: needed={needed}"
-            ))),
-            (None, count) => Err(Refusal::no_space(format!(
-                "every copyset has a full member, add space: copysets={count}"
-            ))),
-        }
+        let uses = state.copyset_count().div_ceil(COPYSETS_PER_USE);
+        kept.get_or_insert_with(|| Shortlist::new(state, topology, disks, uses, now)).place(state, needed)
     }
+}
+
+/// Places `count` segments for one command. They come from one list, because the state counts none of them meanwhile.
+///
+/// # Errors
+/// As [`Allocator::place`].
+pub fn place_many(
+    state: &MetaState,
+    topology: &Topology,
+    count: usize,
+    needed: usize,
+    now: Instant,
+) -> Result<Vec<Vec<CopysetId>>, Refusal> {
+    let disks = state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
+    let mut list = Shortlist::new(state, topology, disks, count, now);
+    (0..count).map(|_| list.place(state, needed)).collect()
 }
 
 impl Disk {
@@ -92,8 +100,7 @@ impl Disk {
 }
 
 impl Shortlist {
-    fn new(state: &MetaState, topology: &Topology, disks: Disks, now: Instant) -> Self {
-        let uses_left = state.copyset_count().div_ceil(COPYSETS_PER_USE);
+    fn new(state: &MetaState, topology: &Topology, disks: Disks, uses_left: usize, now: Instant) -> Self {
         let mut slots = slots(state, topology, &disks, now);
         // The emptiest first, and equal ones at random.
         slots.sort_by_cached_key(|slot| {
@@ -108,6 +115,18 @@ impl Shortlist {
             && now < self.made + AGE_MAX
             && self.placement == state.placement_version()
             && self.disks == *disks
+    }
+
+    fn place(&mut self, state: &MetaState, needed: usize) -> Result<Vec<CopysetId>, Refusal> {
+        match (self.take(), state.copyset_count()) {
+            (Some(segment), _) => Ok(segment.written(state.format_level())),
+            (None, 0) => Err(Refusal::unavailable(format!(
+                "the cluster has no copysets yet, start chunkservers in distinct zones: needed={needed}"
+            ))),
+            (None, count) => Err(Refusal::no_space(format!(
+                "every copyset has a full member, add space: copysets={count}"
+            ))),
+        }
     }
 
     /// Places a segment, and counts its chunks at once: the next one may come before its command is applied.

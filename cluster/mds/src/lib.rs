@@ -7,6 +7,7 @@
 //! [`lease`], [`topology`], [`placement`] and [`scheduler`]) → [`ledger`] → [`command`] → [`machine`] → [`state`] → [`store`]. All of them
 //! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
 //! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
+//! [`snapshot`] has the operations on snapshots and clones.
 //! [`restore`] and [`recovery`] bring lost metadata back.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
@@ -35,6 +36,7 @@ pub mod restore;
 pub mod scheduler;
 pub mod service;
 pub mod session;
+pub mod snapshot;
 pub mod state;
 pub mod store;
 pub mod term;
@@ -133,6 +135,7 @@ impl Mds {
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(listener::serve(listener, people, router, peers, stopped));
         let mut tasks = JoinSet::new();
+        tasks.spawn(snapshot::keep_tidy(Arc::clone(&terms)));
         tasks.spawn(tick(terms));
         tasks.spawn(Arc::clone(&members).keep_greeting());
         tasks.spawn(Arc::clone(&members).keep_seats());

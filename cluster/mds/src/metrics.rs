@@ -72,6 +72,8 @@ pub struct Metrics {
     pub strangers: Counter,
     /// What heartbeats cost.
     pub heartbeats: Counts,
+    /// Snapshots and clones.
+    pub snapshots: crate::snapshot::counts::Counts,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -116,6 +118,7 @@ impl Metrics {
             apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
             strangers: Counter::default(),
             heartbeats: Counts::new(registry),
+            snapshots: crate::snapshot::counts::Counts::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),

@@ -7,11 +7,13 @@
 mod activity;
 mod cluster;
 mod disks;
+mod eras;
 pub(crate) mod gathering;
 mod members;
 pub mod peers;
 mod recovery;
 mod sessions;
+mod snapshots;
 mod volumes;
 
 use crate::members::Members;
@@ -79,6 +81,8 @@ impl Service {
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
+        let snapshots = pb::snapshots_server::SnapshotsServer::new(self.clone());
+        let eras = pb::eras_server::ErasServer::new(self.clone());
         let cluster =
             pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
         let callers = Arc::new(Callers::new());
@@ -89,6 +93,8 @@ impl Service {
             .add_service(Named::new(Guarded::new(recovery, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(disks, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(snapshots, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(eras, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(cluster, &callers), id.clone(), refused))
     }
 

@@ -10,7 +10,8 @@ use crate::context::{Context, unix_ms};
 use crate::recovery::{self, sessions as restored};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::record::{Gateway, Volume};
-use crate::volume::no_such_volume;
+use crate::state::snapshots::Located;
+use crate::volume::{VolumeInfo, no_such_volume};
 use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,7 +34,9 @@ pub struct Sessions {
 #[derive(Clone, Debug)]
 pub struct Opened {
     /// The volume when it was opened.
-    pub volume: Volume,
+    pub info: VolumeInfo,
+    /// The layers below a clone, the nearest first.
+    pub layers: Vec<Located>,
     /// The epoch that the gateway must send with every command.
     pub epoch: Epoch,
     /// The gateway must renew the session within this time.
@@ -112,7 +115,8 @@ impl Sessions {
                 // The previous session may have been closed since the check, because closing does not change the epoch. Then `given_back`
                 // is false without need, which does no harm.
                 Ok(Answer::Epoch(epoch)) => {
-                    return self.opened(volume.id, epoch, volume.session.is_none() && !is_old).await;
+                    let given_back = volume.session.is_none() && !volume.lineage.taken && !is_old;
+                    return self.opened(volume.id, epoch, given_back).await;
                 }
                 Ok(answer) => return Err(unexpected(&answer)),
                 Err(refusal) if refusal.kind == RefusalKind::Conflict => {}
@@ -149,16 +153,19 @@ impl Sessions {
     async fn opened(&self, id: VolumeId, epoch: Epoch, given_back: bool) -> Result<Opened, Refusal> {
         self.context.leases().grant(id, epoch, Instant::now());
         let rows = self.context.ledger.read(|state| {
-            let volume = state.volume(id)?.clone();
-            Some((volume, state.segments(id).map(|(index, of)| (index, of.to_vec())).collect::<Vec<_>>()))
+            let volume = state.volume(id)?;
+            let info = VolumeInfo { lease_left: self.context.config.lease, ..VolumeInfo::of(state, volume) };
+            let layers = state.layers(volume).map(|layer| state.locate(layer)).collect();
+            Some((info, layers, state.segments(id).map(|(index, of)| (index, of.to_vec())).collect()))
         });
         // Read after the open: segments that are allocated later need this epoch, so the list is complete.
-        let (volume, segments) = rows
+        let (info, layers, segments) = rows
             .await?
             .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))?;
+        let volume = &info.volume;
         tracing::info!(volume = %volume.name, %epoch, gateway = volume.session.as_ref().map(|s| s.gateway.id.as_str()), "session opened");
         let run_since = volume.run_since();
-        Ok(Opened { volume, epoch, lease: self.context.config.lease, run_since, given_back, segments })
+        Ok(Opened { info, layers, epoch, lease: self.context.config.lease, run_since, given_back, segments })
     }
 
     /// Renews the leases of a gateway's sessions.

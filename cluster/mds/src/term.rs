@@ -11,6 +11,7 @@ use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::refusal::Refusal;
 use crate::session::Sessions;
+use crate::snapshot::Snapshots;
 use crate::state::MetaState;
 use crate::volume::Volumes;
 use spline_types::Level;
@@ -29,6 +30,8 @@ pub struct Term {
     pub volumes: Volumes,
     /// Operations on sessions.
     pub sessions: Sessions,
+    /// Operations on snapshots and clones.
+    pub snapshots: Snapshots,
     /// Operations on chunkservers.
     pub cluster: Cluster,
 }
@@ -38,6 +41,7 @@ impl Term {
         Self {
             volumes: Volumes::new(Arc::clone(&context)),
             sessions: Sessions::new(Arc::clone(&context)),
+            snapshots: Snapshots::new(Arc::clone(&context)),
             cluster: Cluster::new(Arc::clone(&context)),
             context,
         }

@@ -8,8 +8,9 @@ use crate::context::{Context, unix_ms};
 use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::record::Volume;
+use crate::state::snapshots::{Errand, Fate, NewVolume, SnapshotCommand};
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
-use spline_types::{BlockSize, Level, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
+use spline_types::{BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,30 @@ pub struct VolumeInfo {
     pub lease_left: Duration,
     /// Bytes in one replica, as last reported.
     pub bytes_stored: u64,
+    /// Its listed snapshots.
+    pub snapshots: u32,
+    /// What it reads through to.
+    pub parent: Option<String>,
+    /// Length of the chain below it.
+    pub layers: u32,
+    /// The rollback that is under way, with the full name of its snapshot.
+    pub rollback: Option<(String, Errand)>,
+}
+
+impl VolumeInfo {
+    /// What the replicated state knows.
+    pub fn of(state: &MetaState, volume: &Volume) -> Self {
+        Self {
+            volume: volume.clone(),
+            segments: state.segment_count(volume.id),
+            lease_left: Duration::ZERO,
+            bytes_stored: 0,
+            snapshots: state.listed_of(volume.id).count() as u32,
+            parent: state.parent(volume),
+            layers: state.layers(volume).count() as u32,
+            rollback: state.rollback(volume.id).map(|(to, errand)| (state.title(to), errand.clone())),
+        }
+    }
 }
 
 impl Volumes {
@@ -46,7 +71,7 @@ impl Volumes {
         Self { context }
     }
 
-    /// Creates a volume.
+    /// Creates a volume. A provisional one is deleted once nobody has held it for a lease, unless it was renamed.
     ///
     /// # Errors
     /// `Invalid` for a bad name, size or block size, `Exists` if the name is in use, `Precondition` for limits at level 0.
@@ -57,6 +82,7 @@ impl Volumes {
         block_size: BlockSize,
         on_unavailable: OnUnavailable,
         limits: VolumeLimits,
+        provisional: bool,
     ) -> Result<VolumeInfo, Refusal> {
         check_name(&name)?;
         check_size(size, block_size)?;
@@ -64,13 +90,15 @@ impl Volumes {
         if limits.is_limited() {
             self.may_limit().await?;
         }
-        let count = self.context.ledger.read(|state| state.volume_count()).await?;
-        if count >= VOLUMES_MAX {
-            return Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}")));
-        }
+        self.context.ledger.read(check_count).await??;
         let now_ms = unix_ms();
-        let command =
-            Command::CreateVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
+        let command = if provisional {
+            self.context.ledger.peek(|state| state.require_snapshots("an import"))?;
+            let new = NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
+            Command::Snapshots(SnapshotCommand::CreateProvisional(new))
+        } else {
+            Command::CreateVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms }
+        };
         let answer = self.context.ledger.propose(command).await?;
         tracing::info!(%name, size, ?answer, "volume created");
         self.get(&name).await
@@ -86,8 +114,7 @@ impl Volumes {
         limit: usize,
     ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
         let page = self.context.ledger.read(|state| {
-            let mut rows =
-                state.volumes_after(after).map(|volume| (volume.clone(), state.segment_count(volume.id)));
+            let mut rows = state.volumes_after(after).map(|volume| VolumeInfo::of(state, volume));
             (rows.by_ref().take(limit).collect(), rows.next().is_some())
         });
         let (rows, has_more) = page.await?;
@@ -100,12 +127,23 @@ impl Volumes {
     /// `NotFound`.
     pub async fn get(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
         let row = self.context.ledger.read(|state| {
-            let row = state.volume_named(name).map(|volume| (volume.clone(), state.segment_count(volume.id)));
+            let row = state.volume_named(name).map(|volume| VolumeInfo::of(state, volume));
             // A restored copy may only not know it yet.
             row.ok_or_else(|| state.require_recovered().err().unwrap_or_else(|| no_such_volume(name)))
         });
         let row = row.await??;
         self.complete(vec![row]).pop().ok_or_else(|| no_such_volume(name))
+    }
+
+    /// One volume, whatever its name is by now.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn get_by_id(&self, id: VolumeId) -> Result<VolumeInfo, Refusal> {
+        let row = self.context.ledger.read(|state| Some(VolumeInfo::of(state, state.volume(id)?))).await?;
+        self.complete(Vec::from_iter(row))
+            .pop()
+            .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
     }
 
     /// Grows a volume.
@@ -155,7 +193,7 @@ impl Volumes {
     /// Renames a volume. A session that is opened at the same time continues under the old name.
     ///
     /// # Errors
-    /// `Invalid` for a bad name, `Exists` if the name is in use. `Precondition` while the volume is in use, see [`require_unused`], because
+    /// `Invalid` for a bad name, `Exists` if the name is in use. `InUse` while the volume is open, see [`require_unused`], because
     /// its exports know it by name.
     pub async fn rename(
         &self,
@@ -179,17 +217,18 @@ impl Volumes {
     /// Deletes a volume. Its space is freed in the background.
     ///
     /// # Errors
-    /// `Precondition` while it is in use, see [`require_unused`].
-    pub async fn delete(&self, name: &VolumeName, force: bool) -> Result<(), Refusal> {
+    /// `InUse` while it is open, see [`require_unused`]; or if it has snapshots, and they have no `fate`.
+    pub async fn delete(&self, name: &VolumeName, force: bool, fate: Option<Fate>) -> Result<(), Refusal> {
         self.context.may_decide().await?;
         let info = self.get(name).await?;
         require_unused(&info, force)?;
         let volume = info.volume;
-        let answer = self
-            .context
-            .ledger
-            .propose(Command::DeleteVolume { volume: volume.id, epoch: volume.epoch })
-            .await?;
+        // Before that level there are no snapshots, and an older build may have to read the command.
+        let command = match fate.filter(|_| self.context.ledger.peek(MetaState::level) >= Level::SNAPSHOTS) {
+            Some(fate) => Command::Snapshots(SnapshotCommand::DeleteVolume(volume.id, volume.epoch, fate)),
+            None => Command::DeleteVolume { volume: volume.id, epoch: volume.epoch },
+        };
+        let answer = self.context.ledger.propose(command).await?;
         debug_assert_eq!(answer, Answer::Done);
         self.context.leases().forget(volume.id, volume.epoch);
         tracing::info!(%name, id = %volume.id, "volume deleted");
@@ -197,15 +236,14 @@ impl Volumes {
     }
 
     /// Adds the information that only soft state has.
-    fn complete(&self, rows: Vec<(Volume, u32)>) -> Vec<VolumeInfo> {
+    fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
         let leases = self.context.leases();
         let topology = self.context.topology();
-        let complete = |(volume, segments): (Volume, u32)| VolumeInfo {
-            lease_left: leases.left(volume.id, volume.epoch, now),
-            bytes_stored: topology.bytes_of_volume(volume.id),
-            volume,
-            segments,
+        let complete = |info: VolumeInfo| VolumeInfo {
+            lease_left: leases.left(info.volume.id, info.volume.epoch, now),
+            bytes_stored: topology.bytes_of_volume(info.volume.id),
+            ..info
         };
         rows.into_iter().map(complete).collect()
     }
@@ -216,15 +254,28 @@ pub fn no_such_volume(name: &VolumeName) -> Refusal {
     Refusal::not_found(format!("no such volume: name={name}"))
 }
 
+/// Checks that the cluster may have another volume.
+pub(crate) fn check_count(state: &MetaState) -> Result<(), Refusal> {
+    match state.volume_count() < VOLUMES_MAX {
+        true => Ok(()),
+        false => Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}"))),
+    }
+}
+
 /// Checks a new name. Gateways would serve something else for a name with one of these prefixes. Volumes that already have such a name
 /// keep it.
-fn check_name(name: &VolumeName) -> Result<(), Refusal> {
+pub(crate) fn check_name(name: &VolumeName) -> Result<(), Refusal> {
     for (prefix, what) in [(FILE, "local files"), (RBD, "images of Ceph")] {
         if name.as_str().starts_with(prefix) {
             return Err(Refusal::invalid(format!(
                 "names that begin with {prefix} are {what}, choose another name: name={name}"
             )));
         }
+    }
+    if name.as_str().contains('@') {
+        return Err(Refusal::invalid(format!(
+            "names with @ are snapshots, choose another name: name={name}"
+        )));
     }
     Ok(())
 }
@@ -250,15 +301,15 @@ pub fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
 
 /// Refuses while a session is open. Guests may still use a session whose lease has expired, because only the connection between its gateway
 /// and the metadata server may have failed. Only an operator can know that the host is gone for good, and uses `force` then.
-fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
+pub(crate) fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
     let Some(session) = &info.volume.session else { return Ok(()) };
     let (name, gateway, left) = (&info.volume.name, &session.gateway.id, info.lease_left.as_millis());
     match (info.lease_left.is_zero(), force) {
         (true, true) => Ok(()),
-        (false, _) => Err(Refusal::precondition(format!(
+        (false, _) => Err(Refusal::in_use(format!(
             "volume is in use, end its exports there first: name={name} gateway={gateway} lease_left_ms={left}"
         ))),
-        (true, false) => Err(Refusal::precondition(format!(
+        (true, false) => Err(Refusal::in_use(format!(
             "volume is in use by a gateway that does not report, and its guests may still write: end its exports there first, or use \
              --force if that host is gone for good: name={name} gateway={gateway}"
         ))),

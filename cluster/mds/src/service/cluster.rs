@@ -56,6 +56,10 @@ impl pb::cluster_server::Cluster for Service {
         let id = ChunkserverId::new(asked.chunkserver_id);
         let term = self.term().await?;
         self.serve("cluster.heartbeat", async {
+            let led = asked.copysets.iter().filter(|report| report.leader);
+            let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
+            let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
+            let done = done.filter_map(super::eras::order_done).collect();
             let heartbeat = Heartbeat {
                 capacity: asked.capacity_bytes,
                 used: asked.used_bytes,
@@ -84,12 +88,15 @@ impl pb::cluster_server::Cluster for Service {
                 has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
             };
             let orders = term.cluster.heartbeat(from, heartbeat).await?;
+            // Not reached during a recovery, when lists may lack snapshots.
+            let era_orders = term.snapshots.exchange(&led, done).await;
             let now = term.context.ledger.revision();
             let level = term.context.ledger.peek(MetaState::level).get();
             Ok(pb::HeartbeatReply {
                 history: now.history,
                 revision: now.index,
                 level,
+                era_orders: era_orders.into_iter().map(super::eras::copyset_order).collect(),
                 ..heartbeat_reply(orders)
             })
         })

@@ -5,7 +5,6 @@ use super::{Service, millis, name};
 use crate::ledger::Revision;
 use crate::session::Renewed;
 use crate::state::record::Gateway;
-use crate::volume::VolumeInfo;
 use spline_rpc::mds as pb;
 use spline_types::{CopysetId, Epoch, Level, SegmentIndex, VolumeId};
 use tonic::{Request, Response, Status};
@@ -27,15 +26,9 @@ impl pb::sessions_server::Sessions for Service {
             let gateway = Gateway { id: asked.gateway, place: asked.place, level };
             let opened =
                 term.sessions.open(&volume_name, &gateway, asked.force, resumes, known, newest).await?;
-            let info = VolumeInfo {
-                segments: opened.segments.len() as u32,
-                lease_left: opened.lease,
-                bytes_stored: 0,
-                volume: opened.volume,
-            };
             let now = term.context.ledger.revision();
             Ok(pb::OpenSessionReply {
-                volume: Some(volume(&info)),
+                volume: Some(volume(&opened.info)),
                 epoch: opened.epoch.get(),
                 lease_ms: millis(opened.lease),
                 segments: opened.segments.iter().map(|(index, copysets)| segment(*index, copysets)).collect(),
@@ -43,7 +36,8 @@ impl pb::sessions_server::Sessions for Service {
                 given_back: opened.given_back,
                 history: now.history,
                 revision: now.index,
-                ..Default::default()
+                era: opened.info.volume.lineage.era.get(),
+                layers: opened.layers.iter().map(super::eras::layer).collect(),
             })
         })
         .await
@@ -113,6 +107,6 @@ impl pb::sessions_server::Sessions for Service {
     }
 }
 
-fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
+pub(super) fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
     pb::Segment { index: index.get(), copysets: copysets.iter().map(|copyset| copyset.get()).collect() }
 }

@@ -2,6 +2,7 @@
 
 use super::{Service, name};
 use crate::refusal::Refusal;
+use crate::state::snapshots::Fate;
 use crate::volume::VolumeInfo;
 use spline_rpc::mds as pb;
 use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
@@ -28,7 +29,12 @@ impl pb::volumes_server::Volumes for Service {
             };
             let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
             let (name, size) = (name(&asked.name)?, asked.size_bytes);
-            Ok(volume(&term.volumes.create(name, size, block_size, on_unavailable, limits).await?))
+            Ok(volume(
+                &term
+                    .volumes
+                    .create(name, size, block_size, on_unavailable, limits, asked.provisional)
+                    .await?,
+            ))
         })
         .await
     }
@@ -100,7 +106,17 @@ impl pb::volumes_server::Volumes for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("volumes.delete", async {
-            term.volumes.delete(&name(&asked.name)?, asked.force).await?;
+            let fate = match asked.snapshots.as_str() {
+                "" => None,
+                "delete" => Some(Fate::Delete),
+                "keep" => Some(Fate::Keep),
+                other => {
+                    return Err(Refusal::invalid(format!(
+                        "snapshots must be delete or keep: value={other:.64}"
+                    )));
+                }
+            };
+            term.volumes.delete(&name(&asked.name)?, asked.force, fate).await?;
             Ok(pb::DeleteVolumeReply {})
         })
         .await
@@ -127,6 +143,13 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
             // Rounded up, because 0 means that the lease has expired.
             lease_left_ms: info.lease_left.as_micros().div_ceil(1000) as u64,
         }),
-        ..Default::default()
+        snapshots: info.snapshots,
+        parent: info.parent.clone().unwrap_or_default(),
+        layers: info.layers,
+        rollback: info.rollback.as_ref().map(|(snapshot, errand)| pb::Rollback {
+            snapshot: snapshot.clone(),
+            copysets: errand.copysets,
+            copysets_left: errand.left.len() as u32,
+        }),
     }
 }

@@ -12,6 +12,7 @@ mod ends;
 mod errands;
 mod record;
 
+pub use clones::Located;
 pub use command::{Cut, Done, Fate, NewClone, NewVolume, Part, SnapshotCommand, Turns};
 pub use record::{Errand, Layer, Lineage, Order, SegmentSet, Snapshot, SnapshotId, Source, Stage};
 

@@ -5,10 +5,34 @@ use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::record::{Segment, Volume};
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
-use spline_types::{Era, VolumeId, VolumeLimits};
+use spline_types::{CopysetId, Era, SegmentIndex, VolumeId, VolumeLimits};
 use std::ops::RangeInclusive;
 
+/// A layer with the places of its data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Located {
+    /// Its id.
+    pub id: SnapshotId,
+    /// Size in bytes.
+    pub size: u64,
+    /// The copysets that take turns in each of its segments.
+    pub segments: Vec<(SegmentIndex, Vec<CopysetId>)>,
+}
+
 impl MetaState {
+    /// Looks up where a layer is read.
+    pub fn locate(&self, layer: &Layer) -> Located {
+        let place = |index| match layer.is_backup {
+            true => Some((index, vec![CopysetId::WORKERS])),
+            false => Some((index, self.segment(layer.id.volume, index)?.turns().to_vec())),
+        };
+        Located {
+            id: layer.id,
+            size: layer.size,
+            segments: layer.segments.iter().filter_map(place).collect(),
+        }
+    }
+
     /// The clones that need these layers, for their content or a snapshot. They may be deleted.
     pub fn children(&self, layers: RangeInclusive<SnapshotId>) -> impl Iterator<Item = VolumeId> {
         self.snapshots.children.range(with_any_volume(layers)).map(|(_, clone)| *clone)

@@ -1,0 +1,144 @@
+//! The service `Eras`: gateways take part in cuts, and readers keep snapshots. Also the messages for layers, and for orders to copysets.
+
+use super::sessions::segment;
+use super::snapshots::{id, snapshot};
+use super::{Service, millis, name};
+use crate::refusal::Refusal;
+use crate::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
+use crate::state::MetaState;
+use crate::state::snapshots::{Layer, Located, Order, SnapshotId};
+use spline_rpc::mds as pb;
+use spline_types::{CopysetId, Epoch, Era, VolumeId};
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::eras_server::Eras for Service {
+    async fn follow(
+        &self,
+        request: Request<pb::FollowErasRequest>,
+    ) -> Result<Response<pb::FollowErasReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("eras.follow", async {
+            let sessions: Vec<_> = asked.sessions.iter().map(told).collect();
+            let orders = term.snapshots.follow(&sessions).await?;
+            Ok(pb::FollowErasReply { orders: orders.into_iter().map(session_order).collect() })
+        })
+        .await
+    }
+
+    async fn open_snapshot(
+        &self,
+        request: Request<pb::OpenSnapshotRequest>,
+    ) -> Result<Response<pb::OpenSnapshotReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("eras.open_snapshot", async {
+            term.context.may_decide().await?;
+            let id = match asked.known {
+                Some(known) => id(known),
+                None => term.snapshots.id_of(&name(&asked.name)?).await?,
+            };
+            term.snapshots.keep(id, Reader::Client(asked.reader)).await?;
+            term.context.ledger.peek(|state| opened(state, id, millis(term.context.config.lease)))
+        })
+        .await
+    }
+
+    async fn keep_snapshot(
+        &self,
+        request: Request<pb::KeepSnapshotRequest>,
+    ) -> Result<Response<pb::KeepSnapshotReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("eras.keep_snapshot", async {
+            let id = asked.snapshot.map(id).ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
+            let reader = Reader::Client(asked.reader);
+            let kept = term.snapshots.keep(id, reader).await;
+            if asked.done {
+                term.snapshots.release(id, reader);
+            }
+            Ok(pb::KeepSnapshotReply { gone: if_found(kept)?.is_none() })
+        })
+        .await
+    }
+}
+
+fn opened(state: &MetaState, id: SnapshotId, lease_ms: u64) -> Result<pb::OpenSnapshotReply, Refusal> {
+    let top = state.as_layer(id)?;
+    let volume = state
+        .owner(id.volume)
+        .ok_or_else(|| Refusal::internal(format!("a snapshot has no volume: id={}", id.volume)))?;
+    Ok(pb::OpenSnapshotReply {
+        snapshot: Some(snapshot(SnapshotInfo::of(state, id, state.ready(id)?))),
+        block_size: volume.block_size.bytes(),
+        on_unavailable: volume.on_unavailable.to_string(),
+        layers: layers(state, state.chain(Some(&top))),
+        lease_ms,
+    })
+}
+
+/// The messages for layers.
+pub(super) fn layers<'a>(state: &MetaState, layers: impl Iterator<Item = &'a Layer>) -> Vec<pb::Layer> {
+    layers.map(|of| layer(&state.locate(of))).collect()
+}
+
+pub(super) fn layer(Located { id, size, segments }: &Located) -> pb::Layer {
+    let segments = segments.iter().map(|(index, turns)| segment(*index, turns)).collect();
+    pb::Layer { volume_id: id.volume.get(), era: id.era.get(), size_bytes: *size, segments }
+}
+
+fn told(session: &pb::SessionEra) -> SessionEra {
+    let hold = match session.hold() {
+        pb::Hold::None => Hold::None,
+        pb::Hold::Holding => Hold::Holding,
+        pb::Hold::Released => Hold::Released,
+        pb::Hold::Broken => Hold::Broken,
+    };
+    SessionEra {
+        volume: VolumeId::new(session.volume_id),
+        epoch: Epoch::new(session.epoch),
+        era: Era::new(session.era),
+        hold,
+    }
+}
+
+fn session_order(SessionEra { volume, epoch, era, hold }: SessionEra) -> pb::SessionEra {
+    let hold = match hold {
+        Hold::None => pb::Hold::None,
+        Hold::Holding => pb::Hold::Holding,
+        Hold::Released => pb::Hold::Released,
+        Hold::Broken => pb::Hold::Broken,
+    };
+    pb::SessionEra { volume_id: volume.get(), epoch: epoch.get(), era: era.get(), hold: hold.into() }
+}
+
+pub(super) fn copyset_order((copyset, volume, order): (CopysetId, VolumeId, Order)) -> pb::EraOrder {
+    let order = match order {
+        Order::Living { before, eras } => pb::era_order::Order::Living(pb::LivingSnapshots {
+            before: before.get(),
+            eras: eras.into_iter().map(Era::get).collect(),
+        }),
+        Order::RollBack { snapshot, epoch, era } => pb::era_order::Order::RollBack(pb::RollBack {
+            snapshot: snapshot.get(),
+            epoch: epoch.get(),
+            era: era.get(),
+        }),
+    };
+    pb::EraOrder { copyset: copyset.get(), volume_id: volume.get(), order: Some(order) }
+}
+
+pub(super) fn order_done(done: &pb::EraOrder) -> Option<(CopysetId, VolumeId, Order)> {
+    let order = match done.order.as_ref()? {
+        pb::era_order::Order::Living(list) => Order::Living {
+            before: Era::new(list.before),
+            eras: list.eras.iter().copied().map(Era::new).collect(),
+        },
+        pb::era_order::Order::RollBack(back) => Order::RollBack {
+            snapshot: Era::new(back.snapshot),
+            epoch: Epoch::new(back.epoch),
+            era: Era::new(back.era),
+        },
+    };
+    Some((CopysetId::new(done.copyset), VolumeId::new(done.volume_id), order))
+}

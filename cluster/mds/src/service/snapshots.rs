@@ -1,0 +1,126 @@
+//! The service `Snapshots`: snapshots, rollbacks and clones. For the command line and orchestrators.
+
+use super::volumes::volume;
+use super::{Service, name};
+use crate::refusal::Refusal;
+use crate::snapshot::{Origin, SnapshotInfo};
+use crate::state::snapshots::{SnapshotId, Stage};
+use spline_rpc::mds as pb;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::snapshots_server::Snapshots for Service {
+    async fn create(
+        &self,
+        request: Request<pb::CreateSnapshotsRequest>,
+    ) -> Result<Response<pb::CreateSnapshotsReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.create", async {
+            let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
+            let cut = term.snapshots.cut(&names, Origin::Manual, asked.force).await?;
+            let mut snapshots = Vec::new();
+            for id in cut.ids {
+                snapshots.push(snapshot(term.snapshots.get(id).await?));
+            }
+            Ok(pb::CreateSnapshotsReply { snapshots, existed: cut.existed })
+        })
+        .await
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListSnapshotsRequest>,
+    ) -> Result<Response<pb::ListSnapshotsReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.list", async {
+            let of = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
+            let (page, next) = term.snapshots.list(of.as_ref(), asked.hidden, asked.after.map(id)).await?;
+            let next = next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
+            Ok(pb::ListSnapshotsReply { snapshots: page.into_iter().map(snapshot).collect(), next })
+        })
+        .await
+    }
+
+    async fn rename(
+        &self,
+        request: Request<pb::RenameSnapshotRequest>,
+    ) -> Result<Response<pb::Snapshot>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.rename", async {
+            let new_name = asked.new_name.parse().map_err(Refusal::invalid)?;
+            term.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
+        })
+        .await
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<pb::DeleteSnapshotReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.delete", async {
+            let needs = term.snapshots.delete(&name(&asked.name)?).await?;
+            Ok(pb::DeleteSnapshotReply { existed: needs.is_some(), needed_by: needs.unwrap_or_default() })
+        })
+        .await
+    }
+
+    async fn rollback(&self, request: Request<pb::RollbackRequest>) -> Result<Response<pb::Volume>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.rollback", async {
+            Ok(volume(&term.snapshots.roll_back(&name(&asked.name)?, asked.force).await?))
+        })
+        .await
+    }
+
+    async fn create_clone(
+        &self,
+        request: Request<pb::CreateCloneRequest>,
+    ) -> Result<Response<pb::CreateCloneReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.create_clone", async {
+            let size = Some(asked.size_bytes).filter(|size| *size > 0);
+            let (clone, existed) =
+                term.snapshots.create_clone(&name(&asked.source)?, &name(&asked.name)?, size).await?;
+            Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
+        })
+        .await
+    }
+
+    async fn children(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<pb::ChildrenReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("snapshots.children", async {
+            let clones = term.snapshots.children(&name(&asked.name)?).await?;
+            Ok(pb::ChildrenReply { volumes: clones.iter().map(ToString::to_string).collect() })
+        })
+        .await
+    }
+}
+
+pub(super) fn id(known: pb::SnapshotRef) -> SnapshotId {
+    SnapshotId::new(known.volume_id, known.era)
+}
+
+pub(super) fn snapshot(SnapshotInfo { id, volume, row, children }: SnapshotInfo) -> pb::Snapshot {
+    pb::Snapshot {
+        volume_id: id.volume.get(),
+        era: id.era.get(),
+        volume,
+        name: row.name.map(|name| name.to_string()).unwrap_or_default(),
+        size_bytes: row.size,
+        created_unix_ms: row.created_ms,
+        hidden: row.stage != Stage::Listed,
+        scheduled: row.scheduled,
+        children,
+    }
+}

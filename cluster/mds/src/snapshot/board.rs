@@ -1,0 +1,167 @@
+//! Where a cut leaves its orders for gateways, and finds their answers. One cut at a time has a volume.
+//!
+//! Called by `cut`, and for each call of a gateway. Soft state: when a cut ends in any way, its orders vanish, and gateways that still
+//! hold back answers are told to stop. Must never know: the log, the network.
+
+use spline_types::{Epoch, Era, VolumeId};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::broadcast;
+use tokio::time::{Instant, timeout_at};
+
+/// Changes that a listener may lag behind: all of the largest cut. Beyond that it looks at the board without need.
+const NEWS_MAX: usize = 512;
+
+/// Whether a gateway holds back the answers of a volume, for the cut that began its era. In the order of time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hold {
+    /// It does not.
+    None,
+    /// It does, since before the cut.
+    Holding,
+    /// It did until it was released.
+    Released,
+    /// It stopped by itself.
+    Broken,
+}
+
+/// A session as it is, or as it is to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionEra {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The session.
+    pub epoch: Epoch,
+    /// The era of its writes.
+    pub era: Era,
+    /// Its hold.
+    pub hold: Hold,
+}
+
+#[derive(Default)]
+struct Slot {
+    order: Option<SessionEra>,
+    /// The furthest that the session has come in the era of the order. Reports may be late.
+    answer: Option<Hold>,
+}
+
+pub(super) struct Board {
+    slots: Mutex<HashMap<VolumeId, Slot>>,
+    news: broadcast::Sender<VolumeId>,
+}
+
+impl Default for Board {
+    fn default() -> Self {
+        Self { slots: Mutex::default(), news: broadcast::Sender::new(NEWS_MAX) }
+    }
+}
+
+impl Board {
+    /// Waits until no other cut has any of the volumes.
+    pub(super) async fn take(&self, volumes: BTreeSet<VolumeId>, until: Instant) -> Option<Turn<'_>> {
+        let mut listener = self.listen(volumes.clone());
+        while !self.try_take(&volumes) {
+            listener.next(until).await?;
+        }
+        Some(Turn { board: self, volumes })
+    }
+
+    fn try_take(&self, volumes: &BTreeSet<VolumeId>) -> bool {
+        let mut slots = self.slots();
+        let are_free = volumes.iter().all(|volume| !slots.contains_key(volume));
+        if are_free {
+            slots.extend(volumes.iter().map(|volume| (*volume, Slot::default())));
+        }
+        are_free
+    }
+
+    pub(super) fn is_taken(&self, volume: VolumeId) -> bool {
+        self.slots().contains_key(&volume)
+    }
+
+    /// Notes how a session is, and tells how it is to be instead. `era` is the volume's, if the session is its newest.
+    pub(super) fn follow(&self, told: SessionEra, era: Option<Era>) -> Option<SessionEra> {
+        let plain = |era| SessionEra { era, hold: Hold::None, ..told };
+        let unhold = (told.hold == Hold::Holding).then_some(plain(told.era));
+        let mut slots = self.slots();
+        let Some(slot) = slots.get_mut(&told.volume) else {
+            // After a cut that has failed, or a restore.
+            return era.filter(|era| *era > told.era).map(plain).or(unhold);
+        };
+        let Some(order) = slot.order.filter(|order| order.epoch == told.epoch && order.era >= told.era)
+        else {
+            return unhold;
+        };
+        if told.era == order.era && slot.answer < Some(told.hold) {
+            slot.answer = Some(told.hold);
+            self.announce(told.volume);
+        }
+        (told.era < order.era || (told.hold, order.hold) == (Hold::Holding, Hold::Released)).then_some(order)
+    }
+
+    /// Hears of all changes about these volumes from now on.
+    pub(super) fn listen(&self, volumes: BTreeSet<VolumeId>) -> Listener {
+        Listener { news: self.news.subscribe(), volumes }
+    }
+
+    fn announce(&self, volume: VolumeId) {
+        // Fails only if nobody listens.
+        let _ = self.news.send(volume);
+    }
+
+    fn slots(&self) -> MutexGuard<'_, HashMap<VolumeId, Slot>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) struct Listener {
+    news: broadcast::Receiver<VolumeId>,
+    volumes: BTreeSet<VolumeId>,
+}
+
+impl Listener {
+    /// Waits until something may have changed; `None` if the time is up.
+    pub(super) async fn next(&mut self, until: Instant) -> Option<()> {
+        let change =
+            async { while self.news.recv().await.is_ok_and(|volume| !self.volumes.contains(&volume)) {} };
+        timeout_at(until, change).await.ok()?;
+        // The caller's next look covers all that has happened so far.
+        self.news = self.news.resubscribe();
+        Some(())
+    }
+}
+
+/// The right to cut some volumes.
+pub(super) struct Turn<'a> {
+    board: &'a Board,
+    volumes: BTreeSet<VolumeId>,
+}
+
+impl Turn<'_> {
+    /// Replaces the orders, all at once: a gateway gets those for all its volumes in one answer.
+    pub(super) fn post(&self, orders: &[SessionEra]) {
+        let mut slots = self.board.slots();
+        for volume in &self.volumes {
+            let order = orders.iter().find(|order| order.volume == *volume).copied();
+            let slot = slots.entry(*volume).or_default();
+            let goes_on = slot.order.map(|old| old.era) == order.map(|new| new.era);
+            *slot = Slot { order, answer: slot.answer.filter(|_| goes_on) };
+            self.board.announce(*volume);
+        }
+    }
+
+    /// The hold of a session, once it has reached the era of its order.
+    pub(super) fn answer(&self, volume: VolumeId) -> Option<Hold> {
+        self.board.slots().get(&volume)?.answer
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut slots = self.board.slots();
+        for volume in &self.volumes {
+            slots.remove(volume);
+            self.board.announce(*volume);
+        }
+    }
+}
