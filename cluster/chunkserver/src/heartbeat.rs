@@ -5,6 +5,7 @@
 //! Replicas serve without it. While no metadata server answers, no replica is created, moved or deleted.
 
 pub mod book;
+mod eras;
 pub mod messages;
 pub mod transport;
 mod unit;
@@ -19,7 +20,7 @@ use crate::store::threads::will_wait;
 use crate::strangers::Strangers;
 use book::{Place, Revision, resolve, save};
 use bytes::Bytes;
-use messages::{Assignment, CopysetReport, Digests, Operator, Orders, Report};
+use messages::{Assignment, CopysetReport, Digests, EraOrder, Operator, Orders, Report};
 use spline_raft::{Group, NodeId, RaftError, Role};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
@@ -85,6 +86,8 @@ enum Work {
     Members,
     /// Work that frees disk space or avoids a full disk.
     Space,
+    /// Orders about snapshots.
+    Eras,
 }
 
 /// State that is kept between heartbeats.
@@ -94,6 +97,7 @@ struct Memory {
     busy: Arc<Mutex<HashSet<(CopysetId, Work)>>>,
     /// Deleted volumes whose removal was ordered. It is reported when it is done.
     reclaims: BTreeMap<CopysetId, BTreeSet<VolumeId>>,
+    eras: Arc<eras::Done>,
     /// Removed replicas, and since when they have heard from no leader.
     removed: HashMap<CopysetId, Instant>,
     /// Replicas that should be here but do not run.
@@ -113,7 +117,7 @@ struct Memory {
     was_answered: bool,
     /// Heartbeats in a row that have failed.
     failures: u32,
-    /// Ends the pause when a change of members or leader is done, because the next change waits for that report.
+    /// Ends the pause when a change of members, leader or snapshots is done, because the next change or a user waits for that report.
     changed: Arc<Notify>,
 }
 
@@ -182,7 +186,7 @@ impl Heartbeat {
         let usage = disk.slabs.usage();
         let full = disk.slabs.full();
         let all = self.copysets.all();
-        let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, memory.reclaims.get(id)));
+        let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, memory));
         let absent = memory.absent.iter().map(|(id, (replica, standing))| CopysetReport {
             id: *id,
             replica: *replica,
@@ -289,6 +293,25 @@ impl Heartbeat {
             memory.reclaims.entry(copyset).or_default().insert(volume);
             self.reclaim(memory, copyset, volume);
         }
+        for (copyset, left) in memory.eras.left(orders.eras) {
+            self.log_eras(memory, copyset, left);
+        }
+    }
+
+    fn log_eras(&self, memory: &Memory, id: CopysetId, orders: Vec<EraOrder>) {
+        let Some(copyset) = self.copysets.get(id) else { return };
+        if !memory.busy.lock().expect("no panic under the lock").insert((id, Work::Eras)) {
+            return;
+        }
+        let (busy, changed, done) =
+            (Arc::clone(&memory.busy), Arc::clone(&memory.changed), Arc::clone(&memory.eras));
+        self.tasks.spawn(async move {
+            let is_done = done.carry_out(&copyset, orders).await;
+            busy.lock().expect("no panic under the lock").remove(&(id, Work::Eras));
+            if is_done {
+                changed.notify_one();
+            }
+        });
     }
 
     async fn assign(&self, memory: &mut Memory, assignment: &Assignment) {
@@ -549,7 +572,7 @@ fn retry_after(error: &MdsError, failures: u32, interval: Duration) -> Duration 
     }
 }
 
-fn report_of(id: CopysetId, copyset: &Copyset, reclaims: Option<&BTreeSet<VolumeId>>) -> CopysetReport {
+fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport {
     let status = copyset.group().status();
     let index = |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
     let mut report = CopysetReport {
@@ -574,7 +597,8 @@ fn report_of(id: CopysetId, copyset: &Copyset, reclaims: Option<&BTreeSet<Volume
         report.usage = Usage::whole(shared.store.usage());
         report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());
         report.copied = copyset.group().copied_bytes();
-        let asked = reclaims.into_iter().flatten().copied();
+        report.orders_done = memory.eras.of(id);
+        let asked = memory.reclaims.get(&id).into_iter().flatten().copied();
         report.reclaimed = asked.filter(|volume| fence.is_deleted(*volume)).collect();
     }
     report

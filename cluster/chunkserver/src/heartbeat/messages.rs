@@ -5,7 +5,7 @@
 use super::book::Place;
 use super::usage::Usage;
 use crate::scrub::{Progress, Wanted};
-use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -88,6 +88,8 @@ pub struct CopysetReport {
     pub copied: u64,
     /// Volumes that this copyset was ordered to remove and that are gone.
     pub reclaimed: Vec<VolumeId>,
+    /// Orders about snapshots that it has applied.
+    pub orders_done: Vec<EraOrder>,
 }
 
 /// What the metadata server orders in its answer.
@@ -115,6 +117,38 @@ pub struct Orders {
     pub digests: Digests,
     /// Copysets whose usage the next report must have whole.
     pub usage_wanted: Vec<CopysetId>,
+    /// Orders about snapshots, for copysets that this server leads.
+    pub eras: Vec<(CopysetId, EraOrder)>,
+}
+
+/// An order about the snapshots of a volume.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct EraOrder {
+    /// The volume.
+    pub volume: VolumeId,
+    /// What to log.
+    pub change: EraChange,
+}
+
+/// What an [`EraOrder`] changes.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum EraChange {
+    /// Drop snapshots.
+    Living {
+        /// The list is about the snapshots before this era.
+        before: Era,
+        /// Those that stay.
+        eras: Vec<Era>,
+    },
+    /// Give the volume the content of a snapshot.
+    RollBack {
+        /// The snapshot.
+        snapshot: Era,
+        /// Ends all earlier sessions.
+        epoch: Epoch,
+        /// The era that begins with the rollback.
+        era: Era,
+    },
 }
 
 /// A replica that this server should hold.

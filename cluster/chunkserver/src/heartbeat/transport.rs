@@ -3,15 +3,15 @@
 //! Called by the heartbeat and at the first start. Must not know: the meaning of reports and orders.
 
 use super::book::{Place, Revision};
-use super::messages::{Assignment, CopysetReport, Digests, Operator, Orders, Report};
+use super::messages::{Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report};
 use crate::identity::Identity;
 use crate::scrub::{Progress, Wanted};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
 use spline_rpc::leader::{Call, Failure, Leader, Repeat};
 use spline_rpc::mds::cluster_client::ClusterClient;
-use spline_rpc::mds::{self as pb, operator::Change};
-use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,8 +233,33 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
             .map(|(volume, bytes)| pb::VolumeUsage { volume_id: volume.get(), bytes })
             .collect(),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
-        orders_done: Vec::new(),
+        orders_done: report.orders_done.into_iter().map(|order| echo_of(report.id, order)).collect(),
     }
+}
+
+fn echo_of(copyset: CopysetId, EraOrder { volume, change }: EraOrder) -> pb::EraOrder {
+    let order = match change {
+        EraChange::Living { before, eras } => Order::Living(pb::LivingSnapshots {
+            before: before.get(),
+            eras: eras.into_iter().map(Era::get).collect(),
+        }),
+        EraChange::RollBack { snapshot, epoch, era } => {
+            Order::RollBack(pb::RollBack { snapshot: snapshot.get(), epoch: epoch.get(), era: era.get() })
+        }
+    };
+    pb::EraOrder { copyset: copyset.get(), volume_id: volume.get(), order: Some(order) }
+}
+
+fn era_order_of(told: pb::EraOrder) -> Option<(CopysetId, EraOrder)> {
+    let change = match told.order? {
+        Order::Living(pb::LivingSnapshots { before, eras }) => {
+            EraChange::Living { before: Era::new(before), eras: eras.into_iter().map(Era::new).collect() }
+        }
+        Order::RollBack(pb::RollBack { snapshot, epoch, era }) => {
+            EraChange::RollBack { snapshot: Era::new(snapshot), epoch: Epoch::new(epoch), era: Era::new(era) }
+        }
+    };
+    Some((CopysetId::new(told.copyset), EraOrder { volume: VolumeId::new(told.volume_id), change }))
 }
 
 fn orders_of(reply: pb::HeartbeatReply) -> Orders {
@@ -275,6 +300,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         reclaims: (reply.reclaims.into_iter())
             .map(|r| (CopysetId::new(r.copyset), VolumeId::new(r.volume_id)))
             .collect(),
+        eras: reply.era_orders.into_iter().filter_map(era_order_of).collect(),
         full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         level: Level::new(reply.level),
         scrub: reply.scrub.map_or_else(Wanted::default, |scrub| Wanted {
