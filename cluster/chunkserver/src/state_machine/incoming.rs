@@ -15,7 +15,7 @@ use crate::store::checksum::crc32c;
 use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
 use spline_raft::LogPosition;
-use spline_types::{ChunkId, CopysetId, Level, Versions};
+use spline_types::{CopysetId, Level, Versions};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
@@ -147,7 +147,7 @@ impl Incoming {
     }
 
     /// Returns a chunk that has arrived, at least in part.
-    pub fn get(&self, id: ChunkId) -> Option<&Arc<Chunk>> {
+    pub fn get(&self, id: impl Into<MapId>) -> Option<&Arc<Chunk>> {
         self.chunks.get(&id.into())
     }
 
@@ -159,8 +159,8 @@ impl Incoming {
     }
 
     /// Gives up all other chunks.
-    pub fn keep_only(&mut self, wanted: &BTreeSet<ChunkId>, store: &ChunkStore) {
-        let gone = self.chunks.extract_if(.., |id, _| !wanted.contains(&id.chunk));
+    pub fn keep_only(&mut self, wanted: &BTreeSet<MapId>, store: &ChunkStore) {
+        let gone = self.chunks.extract_if(.., |id, _| !wanted.contains(id));
         gone.for_each(|(_, chunk)| store.drop_spare(&chunk));
     }
 
@@ -241,15 +241,15 @@ fn decode(bytes: &[u8], copyset: CopysetId) -> Result<Arriving, String> {
 mod tests {
     use super::*;
     use crate::store::map::{Map, Slot};
-    use spline_types::{ChunkIndex, VolumeId};
+    use spline_types::{ChunkId, ChunkIndex, VolumeId};
 
     #[test]
     fn golden_bytes() {
         let mut map = Map::default();
         map.put(0, Slot(6), 3);
-        let id = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };
+        let id = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) }.into();
         let position = Some(LogPosition { term: 2, node: 3, index: 4 });
-        let arriving = Arriving { position, maps: Maps::from([(id.into(), Arc::new(map))]) };
+        let arriving = Arriving { position, maps: Maps::from([(id, Arc::new(map))]) };
         let bytes = encode(&arriving, CopysetId::new(5), Level::FIRST);
         let start = b"SPLCSINC\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\
                       \x01\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\x01";

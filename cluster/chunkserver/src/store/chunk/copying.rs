@@ -1,11 +1,14 @@
 //! The disk's part in copying a chunk to another replica.
 //!
-//! Called by the snapshot. Must not know: the network, throttling.
+//! Called by the snapshot and by mending. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
-use crate::store::map::{Run, Start};
-use crate::store::{Patience, StoreError, block_io, checksum};
+use crate::store::history::History;
+use crate::store::map::{Map, PART_BLOCKS, Place, Run, Start, parts_of, within};
+use crate::store::{MapId, Patience, StoreError, block_io, checksum};
+use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// Blocks of a chunk.
 #[derive(Default)]
@@ -17,6 +20,32 @@ pub struct Blocks {
 }
 
 impl Chunk {
+    /// Returns the map, after the slabs have got the checksums of its slots.
+    ///
+    /// # Errors
+    /// If these can not be written.
+    pub fn saved_map(&self) -> io::Result<Arc<Map>> {
+        let mut state = self.exclusive();
+        self.save_sums(&mut state)?;
+        Ok(Arc::clone(&state.map))
+    }
+
+    /// Like [`Chunk::fork`], but the copy has no history, and lacks some parts.
+    ///
+    /// # Errors
+    /// If the checksums can not be written.
+    pub fn excerpt(&self, key: MapId, without: impl Iterator<Item = usize>) -> io::Result<Self> {
+        let mut state = self.exclusive();
+        self.save_sums(&mut state)?;
+        let mut map = Map::clone(&state.map);
+        map.history = History::PLAIN;
+        for part in without {
+            map.clear(part, u16::MAX);
+        }
+        self.slabs.add_names(map.slots().map(|(_, slot)| slot));
+        Ok(Self::new(key, Arc::new(map), &self.slabs, &self.changes))
+    }
+
     /// Returns the blocks of a range that are there, with their checksums, unchecked. The checksum of a damaged block says
     /// that it is damaged.
     ///
@@ -55,6 +84,47 @@ impl Chunk {
             }
         }
         Ok(out)
+    }
+
+    /// Like [`Chunk::fill_unknown`], for parts of which no block is known: where `other` has these bytes, its slot is shared. The store
+    /// must be kept still. Blocks.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn share_equal(&self, other: &Self, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
+        let given = first..first + (bytes.len() / BLOCK) as u32;
+        let (mut state, mut theirs, mut filled) = (self.exclusive(), other.exclusive(), 0);
+        self.load_sums(&mut state, &given, Patience::Blocking)?;
+        other.save_sums(&mut theirs)?;
+        for part in parts_of(&given) {
+            let (Place::At(slot), (all, u16::MAX)) = (theirs.map.place(part), within(part, &given)) else {
+                continue;
+            };
+            let (bits, blocks) =
+                (state.map.blocks(part), Vec::from_iter(all.clone().filter(|block| state.map.has(*block))));
+            let is_open = |block: &u32| state.is_unknown(*block) && !state.overlaid.contains(block);
+            if bits == 0 || bits & !theirs.map.blocks(part) != 0 || !blocks.iter().all(is_open) {
+                continue;
+            }
+            other.load_sums(&mut theirs, &all, Patience::Blocking)?;
+            let sums = theirs.sums.of(&all);
+            let Ok(data) = other.read_runs(&theirs.map.runs(all.clone()), &all, sums, Patience::Blocking)?
+            else {
+                continue;
+            };
+            let is_equal = |block: &u32| {
+                data[(block % PART_BLOCKS) as usize * BLOCK..][..BLOCK]
+                    == bytes[(block - first) as usize * BLOCK..][..BLOCK]
+            };
+            if blocks.iter().all(is_equal) {
+                self.slabs.add_names([slot]);
+                state.sums.set_parts(part, sums);
+                self.enter(&mut state, part, slot, bits, true);
+                state.doubtful.retain(|block| !all.contains(block));
+                filled += blocks.len();
+            }
+        }
+        Ok(filled)
     }
 
     /// Begins to write imported blocks to the disk. Otherwise the disk idles until the next sync, and then gets hundreds of MiB at once,
