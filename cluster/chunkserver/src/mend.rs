@@ -12,14 +12,20 @@
 //! - before the peer is asked, it has applied every entry that this replica had begun to apply;
 //! - when it has answered, it has begun no entry that this replica has not applied;
 //! - meanwhile no part of the block was written here.
+//!
+//! A map that snapshots keep is mended from the peer's map with the same key. Where another map of the chunk has the same bytes
+//! already, its slot is shared again, so that a lost slab comes back in the space that it had.
 
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
-use crate::store::{MapId, Patience, StoreError, Visit};
+use crate::store::checksum::crc32c;
+use crate::store::{Chunk, MapId, Patience, StoreError, Visit};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::{Group, GroupStatus, NodeId};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
-use spline_types::{ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, FenceTag, Seq, VolumeId};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, FenceTag, Seq, View, VolumeId,
+};
 use spline_wire::chunk::{Reply, encode_request};
 use spline_wire::{Caller, Kind};
 use std::sync::Arc;
@@ -52,7 +58,7 @@ pub struct Progress {
 pub struct Peek {
     /// What was applied before the digest was taken, and begun after.
     pub progress: Progress,
-    /// As [`crate::store::Chunk::content_digest`], and 0 if there is no chunk.
+    /// As [`crate::store::Chunk::content_digest`], with the cover mixed in, and 0 if there is no chunk.
     pub digest: u64,
 }
 
@@ -61,9 +67,9 @@ pub const ASK_DIGEST: u32 = 1;
 
 impl Peek {
     /// Looks at a chunk of this replica. `None` if its content is not known. Blocks.
-    pub fn here(shared: &Shared, group: &Group, id: ChunkId) -> Option<Self> {
+    pub fn here(shared: &Shared, group: &Group, id: MapId) -> Option<Self> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let digest = shared.store.visit(id).map_or(Some(0), |chunk| chunk.content_digest().ok().flatten())?;
+        let digest = shared.store.visit(id).map_or(Some(0), |chunk| digest_of(&chunk))?;
         let begun = Progress::of(shared, &group.status()).begun;
         Some(Self { progress: Progress { applied, begun }, digest })
     }
@@ -83,8 +89,31 @@ impl Peek {
     }
 }
 
+fn digest_of(chunk: &Chunk) -> Option<u64> {
+    let map = chunk.map();
+    let cover: Vec<_> =
+        map.history.cover.iter().flat_map(|cover| cover.0).flat_map(u64::to_le_bytes).collect();
+    Some(chunk.content_digest().ok()?? ^ u64::from(crc32c(&cover)))
+}
+
+/// The map that a peek means. The era of a snapshot's view is the one until which the map is kept.
+pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
+    if view.snapshot { MapId { chunk, until: view.era } } else { chunk.into() }
+}
+
+/// Reads for a peer, whatever the cover says. `None` if the map is not kept here, not yet or no longer.
+///
+/// # Errors
+/// As [`Chunk::read`].
+pub async fn read(shared: &Arc<Shared>, key: MapId, range: ChunkRange) -> Result<Option<Bytes>, StoreError> {
+    let is_there = || !key.is_kept() || shared.store.has(key);
+    let was_there = is_there();
+    let data = within(shared, move |shared| shared.store.read(key, range, Patience::Blocking)).await?;
+    Ok((was_there && is_there()).then(|| data.into()))
+}
+
 /// Asks a peer for the content of a chunk. `None` if it does not answer, or is an older build.
-pub async fn peek(shared: &Shared, server: &ServerState, peer: NodeId, chunk: ChunkId) -> Option<Peek> {
+pub async fn peek(shared: &Shared, server: &ServerState, peer: NodeId, chunk: MapId) -> Option<Peek> {
     let answer = ask(shared, &server.caller(peer)?, chunk, ChunkRange::new(ASK_DIGEST, 0)?).await?;
     Peek::decode(&answer)
 }
@@ -92,7 +121,7 @@ pub async fn peek(shared: &Shared, server: &ServerState, peer: NodeId, chunk: Ch
 /// Whether a peer answers.
 pub async fn reaches(shared: &Shared, server: &ServerState, peer: NodeId) -> bool {
     let Some((caller, nothing)) = server.caller(peer).zip(ChunkRange::new(0, 0)) else { return false };
-    let chunk = ChunkId { volume: VolumeId::default(), index: ChunkIndex::default() };
+    let chunk = ChunkId { volume: VolumeId::default(), index: ChunkIndex::default() }.into();
     ask(shared, &caller, chunk, nothing).await.is_some()
 }
 
@@ -134,7 +163,6 @@ pub async fn mend(shared: &Arc<Shared>, group: &Group, server: &ServerState, id:
         let Some(caller) = server.caller(peer) else { continue };
         let source = Peer { caller, shared, group, chunk: &chunk };
         let mended = match source.is_unknown(block).await {
-            Ok(true) if id.is_kept() => Ok(0),
             Ok(true) => source.fill(block).await,
             Ok(false) => source.match_checksum(block).await,
             Err(error) => Err(error),
@@ -177,7 +205,10 @@ pub async fn fill_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerStat
                 left.push(id);
             }
         }
-        lost = left;
+        // A cut or a rollback may have copied a map with lost parts meanwhile.
+        lost = left.into_iter().chain(shared.store.lost()).collect();
+        lost.sort_unstable();
+        lost.dedup();
         if !lost.is_empty() {
             tokio::time::sleep(LOST_RETRY).await;
         }
@@ -245,7 +276,7 @@ impl Peer<'_> {
             }
             let chunk = Arc::clone(self.chunk);
             let fill =
-                move |shared: &Shared| shared.store.fill_unknown(&chunk, offset / CHUNK_BLOCK_BYTES, &bytes);
+                move |shared: &Shared| fill_sharing(shared, &chunk, offset / CHUNK_BLOCK_BYTES, &bytes);
             let filled = within(self.shared, fill).await?;
             return Ok(if self.is_unknown(block).await? { 0 } else { filled.max(1) });
         }
@@ -280,21 +311,31 @@ impl Peer<'_> {
     }
 
     async fn peek(&self, offset: u32, length: u32) -> Option<Bytes> {
-        ask(self.shared, &self.caller, self.chunk.id(), ChunkRange::new(offset, length)?).await
+        ask(self.shared, &self.caller, self.chunk.key(), ChunkRange::new(offset, length)?).await
     }
 }
 
+/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns how many. Blocks.
+fn fill_sharing(shared: &Shared, chunk: &Chunk, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
+    let mut others = shared.store.keys_of(chunk.id());
+    others.retain(|key| *key != chunk.key());
+    // Maps are filled from the oldest on, and most have most in common with the one before.
+    others.sort_by_key(|key| (*key > chunk.key(), std::cmp::Reverse(*key)));
+    let mut filled = 0;
+    for other in others.into_iter().filter_map(|key| shared.store.visit(key)) {
+        let _still = shared.store.still();
+        filled += chunk.share_equal(&other, first, bytes)?;
+    }
+    Ok(filled + shared.store.fill_unknown(chunk, first, bytes)?)
+}
+
 /// Sends a peek to a peer, and returns the answer.
-async fn ask(shared: &Shared, caller: &Caller, chunk: ChunkId, range: ChunkRange) -> Option<Bytes> {
+async fn ask(shared: &Shared, caller: &Caller, key: MapId, range: ChunkRange) -> Option<Bytes> {
     let fence = FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() };
-    let command = ChunkCommand {
-        copyset: shared.copyset,
-        chunk,
-        op: ChunkOp::Peek,
-        range,
-        fence,
-        view: spline_types::View::PLAIN,
-    };
+    let view =
+        if key.is_kept() { View { era: key.until, snapshot: true, layered: false } } else { View::PLAIN };
+    let command =
+        ChunkCommand { copyset: shared.copyset, chunk: key.chunk, op: ChunkOp::Peek, range, fence, view };
     let deadline = tokio::time::Instant::now() + PEEK_LIMIT;
     let meta = |level| encode_request(&command, level);
     let frame = caller.call(Kind::ChunkRequest, meta, Vec::new(), deadline).await.ok()?;

@@ -4,23 +4,24 @@
 //! know: the metadata server, how a request of an operator arrives.
 //!
 //! Every replica checks its own blocks. The leader also compares each chunk with the other replicas. What remains wrong is reported
-//! until a later check finds it sound.
+//! until a later check finds it sound. The maps that snapshots keep are checked like chunks, and a slot that they share is read once.
 
 mod comparing;
 mod findings;
+mod seen;
 
 pub use findings::Unsound;
 
 use crate::copyset::Copyset;
 use crate::copysets::Copysets;
 use crate::metrics::Metrics;
-use crate::store::chunk::{PIECE_BLOCKS, PIECES};
-use crate::store::{StoreError, Visit};
+use crate::store::{MapId, StoreError, Visit};
 use comparing::differs;
 use findings::Findings;
+use seen::Seen;
 use spline_raft::{NodeId, Role};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
-use spline_types::{ChunkId, CopysetId, VolumeId};
+use spline_types::{CopysetId, VolumeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
@@ -98,6 +99,7 @@ struct Pass {
     silent: HashMap<NodeId, Instant>,
     /// Until when to wait for replicas that still apply their logs again.
     patient_until: Instant,
+    seen: Seen,
 }
 
 impl Pass {
@@ -190,6 +192,7 @@ impl Scrub {
             free_at: Instant::now(),
             silent: HashMap::new(),
             patient_until: Instant::now() + REPLAY_LIMIT,
+            seen: Seen::default(),
         };
         let mut is_full = wanted.volume.is_none();
         for at in 0..all.len() {
@@ -208,11 +211,10 @@ impl Scrub {
                 }
                 continue;
             }
-            for chunk in copyset.shared().store.present().into_iter().filter(|chunk| is_wanted(chunk.volume))
-            {
+            for chunk in copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume)) {
                 let Some(chunk) = copyset.shared().store.visit(chunk).map(Arc::new) else { continue };
                 let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
-                self.findings().note(*id, chunk.id(), &found);
+                self.findings().note(*id, chunk.key(), &found);
                 is_full &= found.unread == 0;
                 self.metrics.scrubbed.inc_by(found.checked);
                 self.metrics.differing.inc_by(found.differing);
@@ -246,8 +248,8 @@ impl Scrub {
         pass: &mut Pass,
     ) -> Progress {
         let mut found = Progress::default();
-        for piece in 0..PIECES {
-            let blocks = piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS;
+        let (runs, parts) = pass.seen.add(chunk.id(), &chunk.map());
+        for blocks in runs {
             let bytes = chunk.present(&blocks) * u64::from(CHUNK_BLOCK_BYTES);
             if bytes == 0 {
                 continue;
@@ -259,7 +261,7 @@ impl Scrub {
             let bad = match verified {
                 Ok(bad) => bad,
                 Err(error) => {
-                    tracing::warn!(copyset = %id, chunk = %chunk.id(), %error, "a chunk can not be checked now");
+                    tracing::warn!(copyset = %id, chunk = %chunk.key(), %error, "a chunk can not be checked now");
                     found.unread += bytes;
                     tokio::time::sleep(RETRY).await;
                     continue;
@@ -268,21 +270,22 @@ impl Scrub {
             for block in bad {
                 found.damaged += 1;
                 self.metrics.checksum_errors.inc();
-                tracing::error!(copyset = %id, chunk = %chunk.id(), block, "a block on the disk is damaged");
+                tracing::error!(copyset = %id, chunk = %chunk.key(), block, "a block on the disk is damaged");
+                pass.seen.doubt(block);
                 let is_mended = copyset.mend(chunk.key(), block).await || is_sound(chunk, block).await;
                 found.mended += u64::from(is_mended);
             }
         }
         // The usage counts whole parts.
-        let all = u64::from(chunk.parts()) * u64::from(CHUNK_PART_BYTES);
+        let all = parts * u64::from(CHUNK_PART_BYTES);
         found.checked = all.saturating_sub(found.unread);
-        (found.differing, found.uncompared) = self.compare(id, copyset, chunk.id(), pass).await;
+        (found.differing, found.uncompared) = self.compare(id, copyset, chunk.key(), pass).await;
         found
     }
 
     /// Compares a chunk with the other replicas. Returns how many have other data, and how many could not be compared. Only the leader
     /// compares, and a former leader that has found a difference: nobody else can end its finding.
-    async fn compare(&self, id: CopysetId, copyset: &Copyset, chunk: ChunkId, pass: &mut Pass) -> (u64, u64) {
+    async fn compare(&self, id: CopysetId, copyset: &Copyset, chunk: MapId, pass: &mut Pass) -> (u64, u64) {
         let status = copyset.group().status();
         let (mut differing, mut uncompared) = (0, 0);
         if status.role != Role::Leader && !self.findings().differs(id, chunk) {

@@ -7,15 +7,15 @@
 
 use crate::copyset::Copyset;
 use crate::mend::Peek;
+use crate::store::MapId;
 use spline_raft::NodeId;
-use spline_types::ChunkId;
 use std::time::Duration;
 
 /// How often to check during the comparison whether the replicas can be compared.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// Whether a peer has other data at the same log position. Waits until both can tell.
-pub(super) async fn differs(copyset: &Copyset, chunk: ChunkId, peer: NodeId) -> bool {
+pub(super) async fn differs(copyset: &Copyset, chunk: MapId, peer: NodeId) -> bool {
     loop {
         let before = until_known(|| copyset.look(chunk)).await;
         let theirs = loop {

@@ -3,7 +3,8 @@
 //! Called by [`super::Scrub`]. Pure. At most two entries for each chunk of the server (`bounded`). Must not know: how a chunk is checked.
 
 use super::Progress;
-use spline_types::{ChunkId, CopysetId};
+use crate::store::MapId;
+use spline_types::CopysetId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The sum of the findings of a server.
@@ -20,14 +21,14 @@ pub struct Unsound {
 /// The findings of a server, by chunk.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    damaged: BTreeMap<(CopysetId, ChunkId), u64>,
-    differing: BTreeSet<(CopysetId, ChunkId)>,
+    damaged: BTreeMap<(CopysetId, MapId), u64>,
+    differing: BTreeSet<(CopysetId, MapId)>,
     is_complete: bool,
 }
 
 impl Findings {
     /// Notes the result of a chunk's check. What could not be read or compared ends no finding.
-    pub(super) fn note(&mut self, copyset: CopysetId, chunk: ChunkId, found: &Progress) {
+    pub(super) fn note(&mut self, copyset: CopysetId, chunk: MapId, found: &Progress) {
         let key = (copyset, chunk);
         if found.damaged > found.mended {
             self.damaged.insert(key, found.damaged - found.mended);
@@ -42,12 +43,12 @@ impl Findings {
     }
 
     /// Whether another replica of the chunk was found to differ.
-    pub(super) fn differs(&self, copyset: CopysetId, chunk: ChunkId) -> bool {
+    pub(super) fn differs(&self, copyset: CopysetId, chunk: MapId) -> bool {
         self.differing.contains(&(copyset, chunk))
     }
 
     /// Notes the end of a check, and forgets chunks that are gone. `is_full`: it has left nothing out.
-    pub(super) fn end_check(&mut self, is_full: bool, exists: impl Fn(CopysetId, ChunkId) -> bool) {
+    pub(super) fn end_check(&mut self, is_full: bool, exists: impl Fn(CopysetId, MapId) -> bool) {
         self.damaged.retain(|(copyset, chunk), _| exists(*copyset, *chunk));
         self.differing.retain(|(copyset, chunk)| exists(*copyset, *chunk));
         self.is_complete |= is_full;
@@ -62,12 +63,12 @@ impl Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_types::{ChunkIndex, VolumeId};
+    use spline_types::{ChunkId, ChunkIndex, VolumeId};
 
     #[test]
     fn a_finding_stands_until_its_chunk_is_sound_or_gone() {
         let (mut findings, copyset, clean) = (Findings::default(), CopysetId::new(1), Progress::default());
-        let chunk = |index| ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) };
+        let chunk = |index| MapId::from(ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) });
         for index in [0, 1, 1] {
             findings.note(copyset, chunk(index), &Progress { damaged: 3, mended: 1, differing: 2, ..clean });
         }
