@@ -18,9 +18,7 @@ use crate::successor::Asked;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use spline_raft::{Address, Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, RaftHost, Role};
-use spline_types::{
-    ChunkCommand, ChunkId, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable,
-};
+use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable};
 use spline_wire::{Caller, Greeting, Identity, Party};
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, RwLockReadGuard};
@@ -168,8 +166,10 @@ impl Copyset {
         match command.op {
             ChunkOp::Read | ChunkOp::Status | ChunkOp::Cover => self.read(command).await,
             ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == mend::ASK_DIGEST => {
-                let looked =
-                    self.look(command.chunk).await.ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
+                let looked = self
+                    .look(mend::peeked(&command))
+                    .await
+                    .ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
                 Ok(Outcome::Data(looked.encode()))
             }
             ChunkOp::Peek if command.range.length() == 0 => {
@@ -177,7 +177,10 @@ impl Copyset {
             }
             // The peer that asked checks the data against its own checksum, or by how far this replica has
             // applied the log.
-            ChunkOp::Peek => self.read_here(command).await.map_err(fault_of_store)?,
+            ChunkOp::Peek => {
+                let read = Box::pin(mend::read(&self.shared, mend::peeked(&command), command.range)).await;
+                read.map_err(fault_of_store)?.map(Outcome::Data).ok_or(Fault::Invalid(Invalid::Gone))
+            }
             ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
                 self.change(command, payload).await
@@ -186,7 +189,7 @@ impl Copyset {
     }
 
     /// As [`mend::Peek::here`].
-    pub async fn look(&self, chunk: ChunkId) -> Option<mend::Peek> {
+    pub async fn look(&self, chunk: MapId) -> Option<mend::Peek> {
         let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
         let looked = tokio::task::spawn_blocking(move || mend::Peek::here(&shared, &group, chunk)).await;
         looked.ok().flatten()
@@ -208,7 +211,7 @@ impl Copyset {
     }
 
     /// As [`mend::peek`].
-    pub async fn peek(&self, peer: NodeId, chunk: ChunkId) -> Option<mend::Peek> {
+    pub async fn peek(&self, peer: NodeId, chunk: MapId) -> Option<mend::Peek> {
         mend::peek(&self.shared, &self.server, peer, chunk).await
     }
 

@@ -94,6 +94,7 @@ impl FenceTable {
             return Err(Fault::Invalid(Invalid::Gone));
         }
         self.advance(volume, epoch)?;
+        self.eras.entry(volume).or_insert(Eras::UNCUT).rolled_back = Some((snapshot, epoch, era));
         Ok(Some(self.enter(volume, era)))
     }
 

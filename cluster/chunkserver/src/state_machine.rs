@@ -264,6 +264,10 @@ impl StateMachine for CopysetMachine {
         Ok((checkpoint, Box::new(source)))
     }
 
+    fn exact_source(&self, applied: LogPosition) -> Option<Box<dyn SnapshotSource>> {
+        Some(Box::new(Source::exact(&self.shared, applied)?))
+    }
+
     fn snapshot_sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
         Ok(Box::new(Sink::new(Arc::clone(&self.shared), Arc::clone(&self.staged))))
     }

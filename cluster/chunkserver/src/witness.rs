@@ -8,11 +8,12 @@ pub mod transport;
 
 use crate::copyset::{Copyset, ServerState};
 use crate::copysets::Copysets;
+use crate::fence::eras::Eras;
 use crate::heartbeat::book::{Place, resolve};
 use catalogue::Catalogue;
 use spline_raft::{GroupStatus, LogPosition, NodeId, Role};
-use spline_types::limits::SEGMENT_CHUNKS;
-use spline_types::{CopysetId, Epoch, VolumeId};
+use spline_types::limits::{CHUNK_BYTES, SEGMENT_CHUNKS};
+use spline_types::{ChunkRange, CopysetId, Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -57,9 +58,21 @@ struct Inventory {
     /// No acknowledged write is missing.
     is_complete: bool,
     status: GroupStatus,
-    /// The newest epoch, and by segment a bit for each chunk.
-    volumes: BTreeMap<VolumeId, (Epoch, HashMap<u32, u64>)>,
+    volumes: BTreeMap<VolumeId, Stored>,
     deleted: Vec<VolumeId>,
+}
+
+/// What a replica has of a volume.
+#[derive(Debug, Default)]
+struct Stored {
+    epoch: Epoch,
+    /// By segment, a bit for each chunk that the volume or a snapshot has.
+    chunks: HashMap<u32, u64>,
+    eras: Option<Eras>,
+    /// The index after the last chunk with a cover.
+    covers_end: u32,
+    /// Living chunks whose cover has no gap, except at its end, where the layer may have ended.
+    covered: u32,
 }
 
 /// The task of one chunkserver.
@@ -190,14 +203,25 @@ fn inventory(
     only: &BTreeSet<VolumeId>,
 ) -> Inventory {
     let is_wanted = |volume: &VolumeId| only.is_empty() || only.contains(volume);
-    let mut volumes = BTreeMap::<_, (Epoch, HashMap<_, _>)>::new();
-    for chunk in copyset.shared().store.present().into_iter().filter(|chunk| is_wanted(&chunk.volume)) {
-        let (index, (_, segments)) = (chunk.index.get(), volumes.entry(chunk.volume).or_default());
-        *segments.entry(index / SEGMENT_CHUNKS).or_default() |= 1 << (index % SEGMENT_CHUNKS);
+    let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, Stored>::new());
+    for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
+        let (index, stored) = (key.chunk.index.get(), volumes.entry(key.chunk.volume).or_default());
+        *stored.chunks.entry(index / SEGMENT_CHUNKS).or_default() |= 1 << (index % SEGMENT_CHUNKS);
+        if let Some(map) = store.visit(key).map(|chunk| chunk.map())
+            && let Some(cover) = &map.history.cover
+        {
+            stored.covers_end = index + 1;
+            let is_whole =
+                || cover.gaps(ChunkRange::whole()).all(|gap| gap.offset() > 0 && gap.end() == CHUNK_BYTES);
+            stored.covered += u32::from(!key.is_kept() && is_whole());
+        }
     }
     let fence = copyset.shared().fence.read().expect("no panic under the lock");
     for (volume, mark) in fence.marks().iter().filter(|(volume, _)| is_wanted(volume)) {
-        volumes.entry(*volume).or_default().0 = mark.epoch;
+        volumes.entry(*volume).or_default().epoch = mark.epoch;
+    }
+    for (volume, eras) in fence.eras().iter().filter(|(volume, _)| is_wanted(volume)) {
+        volumes.entry(*volume).or_default().eras = Some(eras.clone());
     }
     let deleted = fence.deleted().iter().copied().filter(is_wanted).collect();
     Inventory { copyset: id, is_complete, status, volumes, deleted }

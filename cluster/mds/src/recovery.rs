@@ -293,6 +293,13 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
                 tracing::info!(volumes, "chunks are counted before the first opening after the restore")
             }
         }
+        for volume in state.owners().filter(|volume| round.only.is_empty() && volume.has_lost_layer()) {
+            tracing::warn!(
+                volume = %volume.name,
+                "nobody knows what this clone was made from, so only its own blocks can be read; restore the newest catalogue.NUMBER of a \
+                 chunkserver to get the rest back"
+            );
+        }
         round.end();
     });
     context.recovery.concluded.notify_waiters();

@@ -28,7 +28,7 @@ pub fn answer(
         }
         let cover = view.layered.then(|| encode_cover(cover));
         let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
-        if has_gaps && op != ChunkOp::Peek {
+        if has_gaps {
             return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
         }
         if op == ChunkOp::Status {

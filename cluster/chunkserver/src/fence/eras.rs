@@ -3,7 +3,7 @@
 //! Called by the fence. Must not know chunks. What one list calls dead stays dead, so lists may come twice, late, or in any order.
 
 use crate::store::history::Moment;
-use spline_types::Era;
+use spline_types::{Epoch, Era};
 
 /// Which snapshots of a volume live.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,11 +45,14 @@ pub struct Eras {
     pub era: Era,
     /// Its snapshots.
     pub living: Living,
+    /// Snapshot, epoch and era of the last rollback, for metadata that was restored.
+    pub rolled_back: Option<(Era, Epoch, Era)>,
 }
 
 impl Eras {
     /// Those of a volume that was never cut.
-    pub const UNCUT: Self = Self { era: Era::FIRST, living: Living { before: Era::FIRST, eras: Vec::new() } };
+    pub const UNCUT: Self =
+        Self { era: Era::FIRST, living: Living { before: Era::FIRST, eras: Vec::new() }, rolled_back: None };
 
     /// When a change happens that began in `era`.
     pub fn moment(&self, era: Era) -> Moment {

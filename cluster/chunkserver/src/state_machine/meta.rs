@@ -17,7 +17,7 @@
 //! (volume u64, index u32, map as in [`crate::store::map`])*. Tag 4, instead of tag 2: the part of a
 //! [map file](super::map_file) that has the chunks, number u64 | bytes u64. A running replica writes tag 4.
 //! Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume was cut: count u32, (volume u64, era u64, first era that the
-//! list does not know u64, count u32, (living snapshot u64)*)*.
+//! list does not know u64, snapshot, epoch and era of the last rollback or zeros 3 x u64, count u32, (living snapshot u64)*)*.
 //!
 //! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::takeover`] reads them.
 
@@ -337,8 +337,10 @@ pub fn take_fence(body: &mut &[u8]) -> Result<FenceTable, String> {
 /// Appends the eras of a fence.
 pub fn put_eras(out: &mut Vec<u8>, fence: &FenceTable) {
     put_count(out, fence.eras().len());
-    for (volume, Eras { era, living }) in fence.eras() {
+    for (volume, Eras { era, living, rolled_back }) in fence.eras() {
         [volume.get(), era.get(), living.before.get()].into_iter().for_each(|number| out.put_u64_le(number));
+        let (snapshot, epoch, began) = rolled_back.unwrap_or_default();
+        [snapshot.get(), epoch.get(), began.get()].into_iter().for_each(|number| out.put_u64_le(number));
         put_count(out, living.eras.len());
         living.eras.iter().for_each(|era| out.put_u64_le(era.get()));
     }
@@ -349,11 +351,13 @@ pub fn put_eras(out: &mut Vec<u8>, fence: &FenceTable) {
 /// # Errors
 /// If there are too few bytes.
 pub fn take_eras(body: &mut &[u8], fence: &mut FenceTable) -> Result<(), String> {
-    for _ in 0..take_count(body, 28)? {
+    for _ in 0..take_count(body, 52)? {
         let mut number = || body.try_get_u64_le().map_err(|_| "too short");
         let (volume, era, before) = (VolumeId::new(number()?), Era::new(number()?), Era::new(number()?));
+        let rollback = (Era::new(number()?), Epoch::new(number()?), Era::new(number()?));
+        let rolled_back = (rollback.2 >= Era::FIRST).then_some(rollback);
         let eras = (0..take_count(body, 8)?).map(|_| Era::new(body.get_u64_le())).collect();
-        fence.restore_eras(volume, Eras { era, living: Living { before, eras } });
+        fence.restore_eras(volume, Eras { era, living: Living { before, eras }, rolled_back });
     }
     Ok(())
 }
@@ -506,8 +510,8 @@ mod tests {
             &CHUNK,
             b"\x80\x04\0\0\0\0\0\0\0",
             &[0; 33],
-            b"\x06\0\0\0\x28\0\0\0\x01\0\0\0",
-            [7, 6, 5].map(u64::to_le_bytes).as_flattened(),
+            b"\x06\0\0\0\x40\0\0\0\x01\0\0\0",
+            [7, 6, 5, 0, 0, 0].map(u64::to_le_bytes).as_flattened(),
             b"\x01\0\0\0\x03\0\0\0\0\0\0\0",
         ]);
         assert_eq!(meta.encode(CopysetId::new(5), Level::FIRST), golden);

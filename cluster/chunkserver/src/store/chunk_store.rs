@@ -141,6 +141,14 @@ impl ChunkStore {
         self.shared().keys().copied().collect()
     }
 
+    /// Returns all maps of a chunk.
+    pub fn keys_of(&self, chunk: ChunkId) -> Vec<MapId> {
+        self.shared()
+            .range(MapId { chunk, until: Era::default() }..=chunk.into())
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
     /// Returns the chunks of a volume that have any map.
     pub fn chunks_of(&self, volume: VolumeId) -> BTreeSet<ChunkId> {
         self.of_volume(volume).iter().map(|chunk| chunk.id()).collect()

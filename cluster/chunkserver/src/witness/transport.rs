@@ -1,13 +1,13 @@
 //! The call of the [`Witness`](super::Witness). Generated types stop here. Must not know: what questions and answers mean.
 
 use super::catalogue::Catalogue;
-use super::{Holdings, Inventory, Question};
+use super::{Holdings, Inventory, Question, Stored};
 use crate::heartbeat::book::{Place, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::recovery_client::RecoveryClient;
-use spline_types::{CopysetId, Epoch, VolumeId};
+use spline_types::{CopysetId, VolumeId};
 use spline_wire::Identity;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -91,13 +91,29 @@ impl Mds {
     }
 }
 
-fn inventory(Inventory { copyset, is_complete, status, volumes, deleted }: Inventory) -> pb::Inventory {
-    let (term, index) = status.applied.map_or((0, 0), |applied| (applied.term, applied.index));
-    let stored = |(id, (epoch, chunks)): (VolumeId, (Epoch, _))| pb::StoredVolume {
+fn stored((id, Stored { epoch, chunks, eras, covers_end, covered }): (VolumeId, Stored)) -> pb::StoredVolume {
+    let eras = eras.as_ref();
+    pb::StoredVolume {
         id: id.get(),
         epoch: epoch.get(),
         chunks,
-    };
+        era: eras.map_or(0, |eras| eras.era.get()),
+        living: eras.map(|eras| pb::LivingSnapshots {
+            before: eras.living.before.get(),
+            eras: eras.living.eras.iter().map(|era| era.get()).collect(),
+        }),
+        rolled_back: eras.and_then(|eras| eras.rolled_back).map(|(snapshot, epoch, era)| pb::RollBack {
+            snapshot: snapshot.get(),
+            epoch: epoch.get(),
+            era: era.get(),
+        }),
+        covers_end,
+        covered_chunks: covered,
+    }
+}
+
+fn inventory(Inventory { copyset, is_complete, status, volumes, deleted }: Inventory) -> pb::Inventory {
+    let (term, index) = status.applied.map_or((0, 0), |applied| (applied.term, applied.index));
     pb::Inventory {
         copyset: copyset.get(),
         complete: is_complete,

@@ -7,12 +7,14 @@ use crate::command::Command;
 use crate::config::REPLICAS_MAX;
 use crate::state::MetaState;
 use crate::state::record::{Chunkserver, Volume};
-use crate::state::recovery::{Found, Group, Step, Writer};
+use crate::state::recovery::{Covers, Found, Group, Past, Step, Writer};
 use spline_types::{ChunkserverId, CopysetId, Epoch, ReplicaId, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most segments or volumes in one step, which then has some hundred kilobytes.
 const STEP_ITEMS: usize = 2048;
+/// The same for volumes with their lists of snapshots.
+const STEP_PASTS: usize = 64;
 
 /// One answer of a chunkserver.
 #[derive(Clone, Debug)]
@@ -42,6 +44,10 @@ pub struct Inventory {
     pub volumes: Vec<(VolumeId, Epoch, BTreeMap<u32, u64>)>,
     /// Volumes that were deleted.
     pub deleted: Vec<VolumeId>,
+    /// Those of the volumes that have had eras.
+    pub pasts: Vec<Past>,
+    /// Those that have covers.
+    pub covers: Vec<Covers>,
 }
 
 /// For whom a census waits.
@@ -94,6 +100,8 @@ pub struct Census {
     has_single: bool,
     volumes: BTreeMap<VolumeId, Stored>,
     deleted: BTreeSet<VolumeId>,
+    pasts: BTreeMap<VolumeId, Past>,
+    covers: BTreeMap<VolumeId, BTreeMap<CopysetId, Covers>>,
 }
 
 impl Holdings {
@@ -140,10 +148,20 @@ impl Census {
             *self.held.entry(*copyset).or_default() |= was_led;
             self.last_number = self.last_number.max(replica.number());
         }
-        for Inventory { group, is_complete, is_joint, volumes, deleted } in holdings.inventories {
+        for Inventory { group, is_complete, is_joint, volumes, deleted, pasts, covers } in
+            holdings.inventories
+        {
             self.last_number =
                 group.members.iter().map(|member| member.number()).fold(self.last_number, u32::max);
             self.deleted.extend(deleted);
+            for past in pasts {
+                self.pasts.entry(past.volume).and_modify(|known| known.merge(&past)).or_insert(past);
+            }
+            if !self.has_answered(group.copyset) {
+                for covers in covers {
+                    self.covers.entry(covers.volume).or_default().insert(group.copyset, covers);
+                }
+            }
             for (volume, epoch, segments) in volumes {
                 let stored = self.volumes.entry(volume).or_default();
                 stored.epoch = stored.epoch.max(epoch);
@@ -234,10 +252,22 @@ impl Census {
         }
         steps.push(Step::Found(batch));
         // After `Found`, so that the deletion also reaches segments that the backup lacks.
-        let exists = |id: &VolumeId| state.volume(*id).is_some() || self.volumes.contains_key(id);
+        let exists = |id: &VolumeId| state.owner(*id).is_some() || self.volumes.contains_key(id);
         let deleted: Vec<_> = self.deleted.iter().copied().filter(exists).collect();
         steps.extend(deleted.chunks(STEP_ITEMS).map(|some| Step::Deleted(some.to_vec())));
-        steps.extend(state.is_recovering().then(|| self.end(state, replicas)));
+        if state.is_recovering() {
+            let pasts: Vec<_> = self.pasts.values().cloned().collect();
+            steps.extend(pasts.chunks(STEP_PASTS).map(|some| Step::Pasts(some.to_vec())));
+            let sum = |one: Covers, other: Covers| Covers {
+                end: one.end.max(other.end),
+                whole: one.whole.saturating_add(other.whole),
+                ..one
+            };
+            let covers: Vec<_> =
+                self.covers.values().filter_map(|of| of.values().copied().reduce(sum)).collect();
+            steps.extend(covers.chunks(STEP_ITEMS).map(|some| Step::Covers(some.to_vec())));
+            steps.push(self.end(state, replicas));
+        }
         steps
     }
 
@@ -285,7 +315,7 @@ impl Stored {
         let piece = |segments: &[_]| Found { volume, epoch: self.epoch, segments: segments.to_vec() };
         if self.segments.is_empty() {
             let is_newer = state.restored().is_some_and(|restored| volume.get() > restored.last_volume);
-            return (is_newer || state.volume(volume).is_some()).then(|| piece(&[])).into_iter().collect();
+            return (is_newer || state.owner(volume).is_some()).then(|| piece(&[])).into_iter().collect();
         }
         let holder = |(_, copyset, chunks): &(Epoch, CopysetId, u64)| (copyset.get(), *chunks);
         let segments: Vec<_> =

@@ -1,5 +1,7 @@
 //! The merge of a backup with what chunkservers and gateways know.
 
+mod snapshots;
+
 use super::census::{Census, Holdings, Inventory};
 use super::{Recovery, sessions};
 use crate::cluster::orders::Place;
@@ -12,7 +14,7 @@ use crate::state::rows::Key;
 use proptest::prelude::*;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, ReplicaId, SegmentIndex, VolumeId,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, OnUnavailable, ReplicaId, SegmentIndex, VolumeId,
     VolumeLimits,
 };
 
@@ -48,6 +50,8 @@ fn leader(copyset: u32, data: &[Data]) -> Holdings {
             is_joint: false,
             volumes: data.iter().map(stored).collect(),
             deleted: Vec::new(),
+            pasts: Vec::new(),
+            covers: Vec::new(),
         }],
     }
 }
@@ -62,6 +66,8 @@ fn testimony(volume: u64, epoch: u64, name: &str, turns: &[u32]) -> Step {
         limits: VolumeLimits::NONE,
         run_since: Epoch::new(epoch),
         segments: [(1, turns.to_vec())].into(),
+        era: Era::FIRST,
+        layers: Vec::new(),
     });
     Step::Claims(vec![Claim {
         volume: VolumeId::new(volume),
@@ -73,6 +79,11 @@ fn testimony(volume: u64, epoch: u64, name: &str, turns: &[u32]) -> Step {
 
 impl Rig {
     fn new() -> Self {
+        Self::with(&[])
+    }
+
+    /// The same with further or other rows.
+    fn with(more: &[(Key, String)]) -> Self {
         let a = VolumeId::new(2);
         let rows = [
             (Key::Counters, r#"{"cluster":"c","last_volume":2,"last_chunkserver":3}"#),
@@ -94,6 +105,7 @@ impl Rig {
             (Key::Chunkserver(ChunkserverId::new(id)), row.into_bytes())
         };
         let rows = rows.into_iter().map(|(key, row)| (key, row.into())).chain([1, 2, 3].map(server));
+        let rows = rows.chain(more.iter().map(|(key, row)| (*key, row.clone().into_bytes())));
         let mut state = MetaState::from_rows(rows).expect("sound");
         state.begin_recovery(1);
         Self { state, census: Census::default() }

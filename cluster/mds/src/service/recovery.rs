@@ -10,12 +10,13 @@ use crate::refusal::Refusal;
 use crate::session::check_gateway;
 use crate::state::MetaState;
 use crate::state::record::{Gateway, Segment};
-use crate::state::recovery::{Claim, Group, Testimony};
+use crate::state::recovery::{Claim, Covers, Group, Past, Rollback, Testimony, ToldLayer};
+use crate::state::snapshots::SnapshotId;
 use crate::volume::check_size;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use spline_rpc::mds as pb;
-use spline_types::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX};
-use spline_types::{BlockSize, ChunkserverId, CopysetId, Epoch, Level, ReplicaId, VolumeId};
+use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
+use spline_types::{BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use tonic::{Request, Response, Status};
 
 /// Most bytes of a request: the catalogue of 100,000 open volumes with the longest names.
@@ -143,9 +144,34 @@ fn inventory(told: pb::Inventory) -> Inventory {
         group: Group { copyset: CopysetId::new(told.copyset), term: told.term, index: told.index, members },
         is_complete: told.complete,
         is_joint: told.joint,
+        pasts: told.volumes.iter().filter_map(past).collect(),
+        covers: told.volumes.iter().filter_map(covers).collect(),
         volumes: told.volumes.into_iter().map(volume).collect(),
         deleted: told.deleted.into_iter().map(VolumeId::new).collect(),
     }
+}
+
+fn past(stored: &pb::StoredVolume) -> Option<Past> {
+    let list = stored.living.as_ref()?;
+    Some(Past {
+        volume: VolumeId::new(stored.id),
+        era: Era::new(stored.era),
+        before: Era::new(list.before).max(Era::FIRST),
+        living: list.eras.iter().copied().map(Era::new).collect(),
+        rollback: stored.rolled_back.map(|told| Rollback {
+            epoch: Epoch::new(told.epoch),
+            era: Era::new(told.era),
+            snapshot: Era::new(told.snapshot),
+        }),
+    })
+}
+
+fn covers(stored: &pb::StoredVolume) -> Option<Covers> {
+    (stored.covers_end > 0).then(|| Covers {
+        volume: VolumeId::new(stored.id),
+        end: stored.covers_end,
+        whole: stored.covered_chunks,
+    })
 }
 
 fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
@@ -164,7 +190,14 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         })?;
         Ok((index, segment.turns().iter().map(|id| id.get()).collect()))
     };
+    let layer = |told: pb::Layer| {
+        check_size(told.size_bytes, BlockSize::B512)?;
+        let segments = told.segments.into_iter().map(turns).collect::<Result<_, Refusal>>()?;
+        Ok(ToldLayer { id: SnapshotId::new(told.volume_id, told.era), size: told.size_bytes, segments })
+    };
     let testimony = Testimony {
+        era: Era::new(asked.era),
+        layers: asked.layers.into_iter().take(LAYERS_MAX).map(layer).collect::<Result<_, Refusal>>()?,
         name: name(&volume.name)?,
         size: volume.size_bytes,
         block_size,

@@ -2,7 +2,10 @@
 //!
 //! A segment never moves, so everything that anybody knows about it can be merged, in any order. Copysets know the chunks with data.
 //! The gateway of the newest session also knows where the others belong; without it they may go anywhere.
+//! `eras` does the same for snapshots, `layers` for clones.
 
+mod eras;
+mod layers;
 mod step;
 
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
@@ -16,7 +19,7 @@ use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,
     VolumeName,
 };
-pub use step::{Claim, Found, Group, Restored, Step, Testimony, Writer};
+pub use step::{Claim, Covers, Found, Group, Past, Restored, Rollback, Step, Testimony, ToldLayer, Writer};
 
 impl MetaState {
     /// Turns a backup into the first state of a new history. It has a log of its own, so this is no command.
@@ -29,6 +32,10 @@ impl MetaState {
             let is_unheard =
                 volume.writer == Some(Writer::Unheard) && volume.epoch.get() <= self.counters.epoch_floor;
             volume.writer = (is_unheard || volume.session.is_some()).then_some(Writer::Unheard);
+        }
+        // An import may have ended since.
+        for id in Vec::from_iter(self.provisional().map(|volume| volume.id)) {
+            self.change_volume(id, |volume| volume.lineage.provisional = false);
         }
         self.restore(now_ms);
         // The log starts anew, so two restores of one backup must differ in their history, even within a minute.
@@ -120,13 +127,9 @@ impl MetaState {
             Step::Groups(groups) => groups.iter().for_each(|group| self.recover_group(group)),
             Step::Claims(claims) => claims.iter().try_for_each(|claim| self.claim(claim, now_ms))?,
             Step::Found(found) => found.iter().try_for_each(|found| self.recover_data(found, now_ms))?,
-            Step::Deleted(volumes) => {
-                for id in volumes {
-                    if let Some(epoch) = self.volume(*id).map(|volume| volume.epoch) {
-                        self.delete_volume(*id, epoch)?;
-                    }
-                }
-            }
+            Step::Deleted(volumes) => volumes.iter().for_each(|id| self.erase_volume(*id)),
+            Step::Pasts(pasts) => pasts.iter().for_each(|past| self.recover_past(past, now_ms)),
+            Step::Covers(covers) => covers.iter().for_each(|covers| self.recover_covers(covers)),
             Step::GiveUp(copysets) => {
                 self.counters.restored.get_or_insert_default().given_up.extend(copysets)
             }
@@ -138,6 +141,7 @@ impl MetaState {
                     .settings
                     .extend(replicas.map(|count| ("replicas".to_owned(), count.to_string())));
                 self.end_recovery(retired)?;
+                self.end_eras(now_ms);
             }
             Step::End { .. } => {}
         }
@@ -162,8 +166,6 @@ impl MetaState {
 
     fn claim(&mut self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
         let Claim { volume: id, epoch, gateway, testimony } = claim;
-        let is_newer =
-            self.restored().is_some_and(|restored| restored.recovering && id.get() > restored.last_volume);
         let mut volume = match (self.volume(*id), testimony) {
             (Some(volume), None) if self.may_claim(volume, *epoch) => volume.clone(),
             (Some(volume), Some(_))
@@ -172,7 +174,7 @@ impl MetaState {
             {
                 volume.clone()
             }
-            (None, Some(_)) if is_newer && !self.deletions.contains_key(id) => self.nameless(*id, now_ms)?,
+            (None, Some(_)) if self.is_unknown(*id) => self.nameless(*id, now_ms)?,
             _ => return Ok(()),
         };
         if volume.epoch != *epoch {
@@ -187,7 +189,14 @@ impl MetaState {
             self.believe(&mut volume, told)?;
         }
         self.put_recovered(volume);
-        Ok(())
+        testimony.iter().try_for_each(|told| self.believe_lineage(*id, told, now_ms))
+    }
+
+    /// Whether a volume is newer than the backup, and nothing is known of it yet.
+    fn is_unknown(&self, id: VolumeId) -> bool {
+        self.restored().is_some_and(|restored| restored.recovering && id.get() > restored.last_volume)
+            && self.owner(id).is_none()
+            && !self.deletions.contains_key(&id)
     }
 
     fn believe(&mut self, volume: &mut Volume, told: &Testimony) -> Result<(), Refusal> {
@@ -221,7 +230,7 @@ impl MetaState {
 
     fn recover_data(&mut self, found: &Found, now_ms: u64) -> Result<(), Refusal> {
         let id = found.volume;
-        let mut volume = match self.volume(id) {
+        let mut volume = match self.owner(id) {
             Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= found.epoch => {
                 return Ok(());
             }
@@ -281,14 +290,14 @@ impl MetaState {
     }
 
     fn put_recovered(&mut self, volume: Volume) {
-        let (id, name) = (volume.id, volume.name.clone());
+        let id = volume.id;
         self.counters.last_volume = self.counters.last_volume.max(id.get());
         self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());
-        if let Some(before) = self.volumes.insert(id, volume) {
-            self.names.remove(&before.name);
+        self.put_volume(volume);
+        if !self.is_recovering() {
+            // It may have more copysets now.
+            self.order_list(id);
         }
-        self.names.insert(name, id);
-        self.changed.insert(Key::Volume(id));
     }
 
     /// Continues all ids far above the highest that was seen: some may have been assigned without leaving a trace.

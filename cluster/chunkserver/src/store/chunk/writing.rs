@@ -413,7 +413,7 @@ impl Chunk {
     }
 
     /// Puts a part into a slot that it may change. `is_new` says that it is another one than before.
-    fn enter(&self, state: &mut State, part: usize, slot: Slot, bits: u16, is_new: bool) {
+    pub(super) fn enter(&self, state: &mut State, part: usize, slot: Slot, bits: u16, is_new: bool) {
         let before = state.map.place(part);
         if is_new || state.map.blocks(part) != bits {
             Arc::make_mut(&mut state.map).put(part, slot, bits);

@@ -4,9 +4,11 @@
 
 use crate::json::{block_size, id, ids, text};
 use crate::state::record::{Chunkserver, Gateway};
+use crate::state::snapshots::SnapshotId;
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, OnUnavailable, ReplicaId, VolumeId, VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, OnUnavailable, ReplicaId, VolumeId, VolumeLimits,
+    VolumeName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +48,10 @@ pub enum Step {
     Found(Vec<Found>),
     /// Volumes that copysets have deleted.
     Deleted(#[serde(with = "ids")] Vec<VolumeId>),
+    /// What copysets know of eras. Not before version 6, or they know nothing.
+    Pasts(Vec<Past>),
+    /// Likewise, of clones. It comes when it is known which layers live.
+    Covers(Vec<Covers>),
     /// An operator has accepted that these copysets do not answer.
     GiveUp(#[serde(with = "ids")] Vec<CopysetId>),
     /// The rows are up to date.
@@ -116,6 +122,72 @@ pub struct Testimony {
     pub run_since: Epoch,
     /// By segment, the copysets that take turns.
     pub segments: BTreeMap<u32, Vec<u32>>,
+    /// The era that its writes carry; 0 if it knows none.
+    #[serde(default, with = "id", skip_serializing_if = "is_uncut")]
+    pub era: Era,
+    /// What lay below it when it was opened, the nearest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<ToldLayer>,
+}
+
+fn is_uncut(era: &Era) -> bool {
+    *era <= Era::FIRST
+}
+
+/// A layer, as a gateway reads it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ToldLayer {
+    /// The snapshot, or what stood for a backup.
+    pub id: SnapshotId,
+    /// Size in bytes.
+    pub size: u64,
+    /// By segment, the copysets that take turns.
+    pub segments: BTreeMap<u32, Vec<u32>>,
+}
+
+/// What copysets know of the eras of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Past {
+    /// The volume.
+    #[serde(with = "id")]
+    pub volume: VolumeId,
+    /// The highest era that was used.
+    #[serde(with = "id")]
+    pub era: Era,
+    /// Lists have said nothing about this era and later ones.
+    #[serde(with = "id")]
+    pub before: Era,
+    /// The earlier snapshots that no list has called dead.
+    #[serde(with = "ids")]
+    pub living: BTreeSet<Era>,
+    /// The last rollback that any copyset has carried out.
+    pub rollback: Option<Rollback>,
+}
+
+/// A rollback. Later ones are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rollback {
+    /// The epoch that it took.
+    #[serde(with = "id")]
+    pub epoch: Epoch,
+    /// The era that it began.
+    #[serde(with = "id")]
+    pub era: Era,
+    /// Its snapshot; 0 if the volume was deleted.
+    #[serde(with = "id")]
+    pub snapshot: Era,
+}
+
+/// A volume with covers: it is a clone, or was one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Covers {
+    /// The volume.
+    #[serde(with = "id")]
+    pub volume: VolumeId,
+    /// The index after the last chunk with a cover.
+    pub end: u32,
+    /// How many chunks are covered as a flatten leaves them.
+    pub whole: u32,
 }
 
 /// Data of one volume.

@@ -68,6 +68,7 @@ impl MetaState {
     pub fn parent(&self, volume: &Volume) -> Option<String> {
         self.layers(volume).next().map(|layer| match &volume.lineage.source {
             Some(Source::Backup(backup)) => format!("backup {backup}"),
+            _ if volume.has_lost_layer() => "(lost)".to_owned(),
             _ => self.title(layer.id),
         })
     }

@@ -1,0 +1,154 @@
+//! Gives restored clones their layers back.
+//!
+//! Called by [`super`]. Copysets know that a volume is a clone, but only rows and gateways know of what. If nobody tells, its layer is
+//! *lost*: it names a dead snapshot of the clone itself. So the clone's own blocks can be read, and the others give errors, not zeros.
+
+use super::{Covers, Testimony, ToldLayer, Writer};
+use crate::placement::SEGMENT_COPYSETS;
+use crate::refusal::Refusal;
+use crate::state::MetaState;
+use crate::state::record::{Segment, Volume};
+use crate::state::snapshots::{Layer, Snapshot, SnapshotId, Source};
+use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
+use spline_types::{CopysetId, SegmentIndex, VolumeId};
+
+impl Volume {
+    /// Whether a restore has not found out what it was cloned from.
+    pub fn has_lost_layer(&self) -> bool {
+        self.lineage.layer.as_ref().is_some_and(|layer| layer.id.volume == self.id)
+    }
+}
+
+impl MetaState {
+    /// Takes a gateway's word for the layers and the last cut of a volume. What is dead of that goes with the census.
+    pub(super) fn believe_lineage(
+        &mut self,
+        volume: VolumeId,
+        told: &Testimony,
+        now_ms: u64,
+    ) -> Result<(), Refusal> {
+        let mut clone = volume;
+        for layer in &told.layers {
+            self.find_layer(layer, now_ms)?;
+            let is_usable = layer.id.volume != clone && self.ready(layer.id).is_ok();
+            let is_wanted = |row: &Volume| match row.lineage.source {
+                None => self.is_recovering() || is_usable,
+                Some(_) => row.has_lost_layer() && is_usable,
+            };
+            if self.owner(clone).is_some_and(is_wanted) {
+                let segments = layer.segments.keys().copied().map(SegmentIndex::new).collect();
+                // Which backup an id stood for is not known any more, so that layer ends as lost.
+                self.set_layer(
+                    clone,
+                    Some(Layer { id: layer.id, size: layer.size, segments, is_backup: false }),
+                );
+            }
+            clone = layer.id.volume;
+        }
+        self.find_snapshot(
+            SnapshotId::new(volume.get(), told.era.get().saturating_sub(1)),
+            told.size,
+            now_ms,
+        );
+        Ok(())
+    }
+
+    fn find_layer(&mut self, layer: &ToldLayer, now_ms: u64) -> Result<(), Refusal> {
+        let id = layer.id.volume;
+        if self.is_unknown(id)
+            && layer.segments.values().flatten().all(|copyset| *copyset != CopysetId::WORKERS.get())
+        {
+            let volume = self.nameless(id, now_ms)?;
+            self.put_recovered(volume);
+        }
+        if self.is_recovering() && self.owner(id).is_some() {
+            self.change_volume(id, |volume| volume.size = volume.size.max(layer.size));
+            self.find_snapshot(layer.id, layer.size, now_ms);
+        }
+        Ok(())
+    }
+
+    /// Sets the layer of a volume and of all its snapshots. One that is not needed does no harm, because all is covered then.
+    fn set_layer(&mut self, id: VolumeId, layer: Option<Layer>) {
+        let layered = layer.is_some();
+        let rows: Vec<_> =
+            self.snapshots_of(id).map(|(id, row)| (id, Snapshot { layered, ..row.clone() })).collect();
+        rows.into_iter().for_each(|(id, row)| self.put_snapshot(id, row));
+        self.note_eras();
+        self.change_volume(id, |Volume { lineage, .. }| {
+            if let Some(layer) = &layer {
+                lineage.source = Some(Source::Snapshot(layer.id));
+            }
+            (lineage.layer, lineage.layered) = (layer, layered && !lineage.deleted);
+        });
+    }
+
+    pub(super) fn recover_covers(&mut self, &Covers { volume: id, end, whole }: &Covers) {
+        let Some(volume) = self.owner(id).filter(|_| self.is_recovering()) else { return };
+        match &volume.lineage.layer {
+            Some(layer) if self.is_dead(layer) && u64::from(whole) >= chunks_of(layer) => {
+                self.set_layer(id, None)
+            }
+            None if volume.lineage.source.is_none() => {
+                // Its gateway has named no layer, so only snapshots from before a flatten lack one, and only where that has covered.
+                let is_flat = volume.writer == Some(Writer::Heard);
+                let size = if is_flat {
+                    volume.size.min(u64::from(end) * u64::from(CHUNK_BYTES))
+                } else {
+                    volume.size
+                };
+                let all = (0..size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new);
+                let segments = all.filter(|index| !is_flat || self.segment(id, *index).is_some()).collect();
+                self.set_layer(
+                    id,
+                    Some(Layer { id: SnapshotId::new(id.get(), 0), size, segments, is_backup: false }),
+                );
+                if is_flat {
+                    self.flattened(id);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn is_dead(&self, layer: &Layer) -> bool {
+        !layer.is_backup && self.snapshot(layer.id).is_none()
+    }
+
+    /// Marks dead layers as lost, after eras were skipped. Places the segments of clones and layers that no copyset has named because
+    /// they have no data.
+    pub(super) fn end_layers(&mut self, all: &[VolumeId]) {
+        let is_given_up = |id| self.restored().is_some_and(|restored| restored.given_up.contains(&id));
+        let usable: Vec<_> =
+            self.copysets().filter(|(id, row)| row.led && !is_given_up(*id)).map(|(id, _)| id).collect();
+        let mut places = usable.iter().copied().cycle();
+        for id in all.iter().copied() {
+            self.settle(id);
+            let Some(lineage) = self.owner(id).map(|volume| &volume.lineage) else { continue };
+            let Some(mut layer) = lineage.layer.clone() else { continue };
+            if self.is_dead(&layer) {
+                layer.id = SnapshotId::new(id.get(), lineage.era.get() - 1);
+                self.change_volume(id, |volume| volume.lineage.layer = Some(layer.clone()));
+            }
+            for (volume, index) in
+                layer.segments.iter().flat_map(|index| [(id, index), (layer.id.volume, index)])
+            {
+                if self.owner(volume).is_some()
+                    && self.segment(volume, index).is_none()
+                    && let Some(segment) =
+                        Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))
+                {
+                    self.put_segment(volume, index, segment);
+                }
+            }
+        }
+    }
+}
+
+/// How many chunks a flatten covers.
+fn chunks_of(layer: &Layer) -> u64 {
+    let bytes = |index: SegmentIndex| {
+        layer.size.saturating_sub(u64::from(index.get()) * SEGMENT_BYTES).min(SEGMENT_BYTES)
+    };
+    layer.segments.iter().map(|index| bytes(index).div_ceil(CHUNK_BYTES.into())).sum()
+}
