@@ -287,7 +287,7 @@ fn may_resume(volume: &Volume, resumes: Option<Epoch>) -> Result<(), Refusal> {
     let run = volume.run_since()..=volume.epoch;
     match resumes {
         Some(resumed) if !run.contains(&resumed) => Err(Refusal::fenced(format!(
-            "the volume was open on another gateway meanwhile, unanswered requests are not carried out: name={} \
+            "the volume was open on another gateway meanwhile or was rolled back, unanswered requests are not carried out: name={} \
              resumed_epoch={resumed} epoch={} last_gateway={}",
             volume.name,
             volume.epoch,

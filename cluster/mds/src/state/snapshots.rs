@@ -253,3 +253,6 @@ fn with_any_volume<T>(keys: RangeInclusive<T>) -> RangeInclusive<(T, VolumeId)> 
 fn gone(id: SnapshotId) -> Refusal {
     Refusal::not_found(format!("the snapshot was deleted: volume_id={} era={}", id.volume, id.era))
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,6 +3,7 @@
 
 mod heartbeats;
 mod restarts;
+mod snapshots;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;

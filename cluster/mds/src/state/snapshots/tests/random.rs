@@ -1,0 +1,169 @@
+//! Random commands beside a model of what users can read, with copysets that carry out orders late, twice and in any sequence.
+
+use super::*;
+use rand::prelude::*;
+
+struct World {
+    lab: Lab,
+    random: StdRng,
+    /// The layers that each volume reads through to.
+    volumes: BTreeMap<VolumeId, Vec<SnapshotId>>,
+    /// The same for each snapshot that was not deleted.
+    listed: BTreeMap<SnapshotId, Vec<SnapshotId>>,
+    begun: Vec<(Cut, Vec<SnapshotId>)>,
+    sent: Vec<Done>,
+    /// What each copyset has dropped.
+    dropped: BTreeSet<(CopysetId, SnapshotId)>,
+}
+
+impl World {
+    /// `None` if the step was refused, or had nothing to work on.
+    fn step(&mut self) -> Option<()> {
+        let Self { lab, random, volumes, listed, .. } = self;
+        let text = format!("n{}", random.random_range(0..12));
+        let (volume, snapshot) =
+            (volumes.keys().choose(random).copied(), listed.keys().choose(random).copied());
+        match random.random_range(0..24) {
+            0 => drop(volumes.insert(lab.create(&text).ok()?, Vec::new())),
+            1..=2 => drop(lab.allocate(volume?, random.random_range(0..3)).ok()?),
+            3..=6 => self.begun.push((lab.begin(&[volume?], &text).ok()?, volumes[&volume?].clone())),
+            7..=11 => {
+                let (cut, layers) = self.begun.pop()?;
+                lab.run(FinishCut(cut.clone())).ok()?;
+                listed.insert(cut.parts[0].id, layers);
+            }
+            12..=13 => {
+                let clone = lab.clone_of(snapshot?, &text).ok()?;
+                volumes.insert(clone, [vec![snapshot?], listed[&snapshot?].clone()].concat());
+            }
+            14 => {
+                lab.run(Hide(snapshot?)).unwrap();
+                listed.remove(&snapshot?);
+            }
+            15 => {
+                let id = snapshot?;
+                lab.run(RollBack(id, lab.epoch(id.volume))).ok()?;
+                volumes.insert(id.volume, listed[&id].clone());
+            }
+            16 if lab.state.rollback(volume?).is_none() => {
+                lab.state.flattened(volume?);
+                volumes.insert(volume?, Vec::new());
+            }
+            17 => {
+                let fate = *[Fate::Keep, Fate::Delete].choose(random)?;
+                lab.run(DeleteVolume(volume?, lab.epoch(volume?), fate)).unwrap();
+                volumes.remove(&volume?);
+                listed.retain(|id, _| fate == Fate::Keep || Some(id.volume) != volume);
+            }
+            18 => drop(lab.rename(volume?, &text).ok()?),
+            19 => lab.run(Rename(snapshot?, name(&text))).ok()?,
+            20 => lab.run(Bury(lab.state.snapshots(..).map(|(id, _)| id).collect())).unwrap(),
+            _ => self.deliver(0.5),
+        }
+        Some(())
+    }
+
+    fn deliver(&mut self, share: f64) {
+        self.sent.extend(self.lab.orders());
+        let arrived: Vec<_> = self.sent.extract_if(.., |_| self.random.random_bool(share)).collect();
+        for Done { volume, order, copysets } in &arrived {
+            if let Order::Living { before, eras } = order {
+                let dead = (1..before.get()).map(Era::new).filter(|era| !eras.contains(era));
+                self.dropped.extend(dead.map(|era| (copysets[0], SnapshotId { volume: *volume, era })));
+            }
+        }
+        self.lab.run(SnapshotCommand::Done(arrived)).unwrap();
+    }
+
+    fn needed(&self) -> BTreeSet<SnapshotId> {
+        self.volumes
+            .values()
+            .chain(self.listed.values())
+            .flatten()
+            .chain(self.listed.keys())
+            .copied()
+            .collect()
+    }
+
+    fn nothing_needed_is_dead(&self) {
+        let state = &self.lab.state;
+        for id in self.needed() {
+            assert!(state.ready(id).is_ok() && !state.deletions.contains_key(&id.volume), "{id:?}");
+            assert!(COPYSETS.iter().all(|copyset| !self.dropped.contains(&(*copyset, id))), "{id:?}");
+        }
+        for (id, layers) in &self.volumes {
+            assert!(state.layers(state.volume(*id).unwrap()).map(|layer| &layer.id).eq(layers), "{id}");
+        }
+        for (id, layers) in &self.listed {
+            assert_eq!(state.snapshot_named(&name(&state.title(*id))).unwrap().0, *id);
+            assert!(
+                state.chain(state.as_layer(*id).ok().as_ref()).skip(1).map(|layer| &layer.id).eq(layers),
+                "{id:?}"
+            );
+        }
+    }
+
+    fn rows_reload_equal(&mut self) {
+        self.lab.write();
+        assert_eq!(MetaState::from_rows(self.lab.tables.clone()).unwrap(), self.lab.state);
+        assert_eq!(self.lab.state.keys().count(), self.lab.tables.len());
+    }
+
+    fn the_rest_goes(&mut self) {
+        // One round for rollbacks, and one for each snapshot of a chain.
+        for _ in 0..LAYERS_MAX + 2 {
+            self.lab.run(Bury(self.lab.state.loose().collect())).unwrap();
+            self.deliver(1.0);
+        }
+        let state = &self.lab.state;
+        assert_eq!(state.snapshots(..).map(|(id, _)| id).collect::<BTreeSet<_>>(), self.needed());
+        for volume in state.owners() {
+            let past = (1..volume.lineage.era.get()).map(|era| SnapshotId::new(volume.id.get(), era));
+            for id in past.filter(|id| state.snapshot(*id).is_none()) {
+                let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
+                assert!(copysets.all(|copyset| self.dropped.contains(&(*copyset, id))), "{id:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn nothing_needed_dies_and_everything_else_goes() {
+    let rounds: u64 = std::env::var("SPLINE_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
+    let mut deepest = 0;
+    for seed in 0..20 * rounds {
+        println!("seed {seed}");
+        let (volumes, listed, begun, sent, dropped) = Default::default();
+        let mut world = World {
+            lab: Lab::new(),
+            random: StdRng::seed_from_u64(seed),
+            volumes,
+            listed,
+            begun,
+            sent,
+            dropped,
+        };
+        for _ in 0..300 {
+            if world.step().is_some() {
+                world.nothing_needed_is_dead();
+                world.rows_reload_equal();
+            }
+        }
+        deepest = world.volumes.values().map(Vec::len).fold(deepest, usize::max);
+        world.the_rest_goes();
+        while let Some((id, _)) = world.listed.pop_first() {
+            world.lab.run(Hide(id)).unwrap();
+        }
+        while let Some((volume, _)) = world.volumes.pop_first() {
+            world
+                .lab
+                .apply(Command::DeleteVolume { volume, epoch: world.lab.epoch(volume) })
+                .expect("clones never hinder");
+        }
+        world.the_rest_goes();
+        world.rows_reload_equal();
+        let state = &world.lab.state;
+        assert_eq!((&state.snapshots, state.segments.len()), (&Snapshots::default(), 0));
+    }
+    assert!(deepest >= 3, "no chains were tried");
+}
