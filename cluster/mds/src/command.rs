@@ -49,6 +49,8 @@ pub enum Command {
     Members(crate::state::members::MemberCommand),
     /// Changes snapshots or clones. Not before version 6.
     Snapshots(crate::state::snapshots::SnapshotCommand),
+    /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not before version 6.
+    Agenda(Box<crate::state::agenda::AgendaCommand>, u64),
     /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
     RaiseLevel {
         /// The next level.
@@ -291,6 +293,8 @@ pub enum Answer {
     Segment(#[serde(with = "ids")] Vec<CopysetId>),
     /// The chunkserver's id.
     Chunkserver(#[serde(with = "id")] ChunkserverId),
+    /// A row of the agenda.
+    Row(crate::state::agenda::RowId),
 }
 
 /// The result of a command, which `apply` returns to the proposer.
@@ -343,6 +347,7 @@ impl Command {
             Self::Found { .. } | Self::FoundAt { .. } => "found",
             Self::Members(_) => "members",
             Self::Snapshots(command) => command.name(),
+            Self::Agenda(command, _) => command.name(),
             Self::RaiseLevel { .. } => "raise_level",
             Self::Recover { .. } => "recover",
             Self::Restore { .. } => "restore",

@@ -1,13 +1,14 @@
 //! State that all operations share: the ledger, the soft state and the configuration.
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger), leases,
-//! topology, transfers.
+//! topology, transfers, crew.
 
 use crate::config::Config;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, Revision};
 use crate::metrics::Metrics;
 use crate::refusal::Refusal;
+use crate::tasks::crew::Crew;
 use crate::topology::Topology;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -49,6 +50,7 @@ pub struct Context {
     pub recovery: crate::recovery::Recovery,
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
+    crew: Mutex<Crew>,
     /// Notified of each report.
     reported: Notify,
     age: Arc<Age>,
@@ -72,6 +74,7 @@ impl Context {
             leases,
             topology,
             reported: Notify::new(),
+            crew: Mutex::new(Crew::new(now)),
             age,
         }
     }
@@ -158,6 +161,11 @@ impl Context {
             self.age.confirm();
         }
         self.reported.notify_waiters();
+    }
+
+    /// Locks what is known of workers.
+    pub fn crew(&self) -> MutexGuard<'_, Crew> {
+        self.crew.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases.

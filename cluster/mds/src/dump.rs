@@ -6,10 +6,11 @@
 //! | part | content; numbers are little-endian |
 //! |---|---|
 //! | head | `SPLINEMD`, version (u32), format of the tables (u32), 1 if a log position follows (u8), its term, node and index (u64) |
-//! | each row | kind (u8), id (u64 for volumes, otherwise u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
+//! | each row | kind (u8), id (u64 for volumes and the agenda, otherwise u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
 //! | end | CRC-32C of everything before it (u32) |
 
 use crate::state::MetaState;
+use crate::state::agenda::RowId;
 use crate::state::rows::{Key, Loading};
 use crate::state::snapshots::SnapshotId;
 use crate::store::{Store, check_format};
@@ -104,8 +105,12 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Copyset(id) => (5, None, Some(id.get())),
         Key::Snapshot(id) => (6, Some(id.volume), None),
         Key::Errands(id) => (7, Some(id), None),
+        Key::Agenda(_) => (8, None, None),
     };
     dump.put_u8(kind);
+    if let Key::Agenda(id) = key {
+        dump.put_u64_le(id.0);
+    }
     if let Some(volume) = volume {
         dump.put_u64_le(volume.get());
     }
@@ -127,6 +132,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         5 => Key::Copyset(CopysetId::new(rest.try_get_u32_le()?)),
         6 => Key::Snapshot(SnapshotId::new(rest.try_get_u64_le()?, rest.try_get_u64_le()?)),
         7 => Key::Errands(VolumeId::new(rest.try_get_u64_le()?)),
+        8 => Key::Agenda(RowId(rest.try_get_u64_le()?)),
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

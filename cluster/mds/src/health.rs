@@ -4,13 +4,14 @@
 //! copysets. Has no side effects: callers pass the time. Must never know: the log, the network, generated types.
 //!
 //! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the phrases of `words`; [`left`] reckons the
-//! time that copies take; [`changes`] logs.
+//! time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules.
 
 pub mod changes;
 mod copysets;
 pub mod left;
 mod servers;
 pub mod survey;
+mod tasks;
 mod words;
 
 use crate::config::Config;
@@ -121,7 +122,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 26] = [
+    pub const KINDS: [&'static str; 32] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -148,6 +149,12 @@ impl Warning {
         "no_place",
         "unknown_servers",
         "builds",
+        "no_worker",
+        "backup_unserved",
+        "task_failed",
+        "schedule_failed",
+        "backup_damaged",
+        "backup_mismatch",
     ];
 }
 

@@ -7,7 +7,7 @@
 //! [`lease`], [`topology`], [`placement`] and [`scheduler`]) → [`ledger`] → [`command`] → [`machine`] → [`state`] → [`store`]. All of them
 //! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
 //! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
-//! [`snapshot`] has the operations on snapshots and clones.
+//! [`snapshot`] has the operations on snapshots and clones, [`tasks`] those on tasks, backups and schedules; a schedule has a [`rule`].
 //! [`restore`] and [`recovery`] bring lost metadata back.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
@@ -33,12 +33,14 @@ pub mod placement;
 pub mod recovery;
 pub mod refusal;
 pub mod restore;
+pub mod rule;
 pub mod scheduler;
 pub mod service;
 pub mod session;
 pub mod snapshot;
 pub mod state;
 pub mod store;
+pub mod tasks;
 pub mod term;
 pub mod topology;
 pub mod volume;
@@ -136,6 +138,7 @@ impl Mds {
         let serving = tokio::spawn(listener::serve(listener, people, router, peers, stopped));
         let mut tasks = JoinSet::new();
         tasks.spawn(snapshot::keep_tidy(Arc::clone(&terms)));
+        tasks.spawn(tasks::duties::keep(Arc::clone(&terms)));
         tasks.spawn(tick(terms));
         tasks.spawn(Arc::clone(&members).keep_greeting());
         tasks.spawn(Arc::clone(&members).keep_seats());

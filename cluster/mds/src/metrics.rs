@@ -74,6 +74,8 @@ pub struct Metrics {
     pub heartbeats: Counts,
     /// Snapshots and clones.
     pub snapshots: crate::snapshot::counts::Counts,
+    /// Tasks, workers and schedules.
+    pub tasks: crate::tasks::figures::Figures,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -119,6 +121,7 @@ impl Metrics {
             strangers: Counter::default(),
             heartbeats: Counts::new(registry),
             snapshots: crate::snapshot::counts::Counts::new(registry),
+            tasks: crate::tasks::figures::Figures::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),

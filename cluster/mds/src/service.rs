@@ -5,6 +5,7 @@
 //! Must never know: how anything is decided.
 
 mod activity;
+mod backups;
 mod cluster;
 mod disks;
 mod eras;
@@ -14,7 +15,9 @@ pub mod peers;
 mod recovery;
 mod sessions;
 mod snapshots;
+mod tasks;
 mod volumes;
+mod workers;
 
 use crate::members::Members;
 use crate::refusal::{Refusal, RefusalKind};
@@ -83,6 +86,11 @@ impl Service {
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let snapshots = pb::snapshots_server::SnapshotsServer::new(self.clone());
         let eras = pb::eras_server::ErasServer::new(self.clone());
+        let tasks = pb::tasks_server::TasksServer::new(self.clone());
+        let backups = pb::backups_server::BackupsServer::new(self.clone());
+        let schedules = pb::schedules_server::SchedulesServer::new(self.clone());
+        let workers =
+            pb::workers_server::WorkersServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
         let cluster =
             pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
         let callers = Arc::new(Callers::new());
@@ -95,6 +103,10 @@ impl Service {
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(snapshots, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(eras, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(tasks, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(backups, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(schedules, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(workers, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(cluster, &callers), id.clone(), refused))
     }
 

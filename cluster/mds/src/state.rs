@@ -6,6 +6,7 @@
 //!
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and `copysets` carry out commands.
 
+pub mod agenda;
 mod copysets;
 pub mod members;
 pub mod placing;
@@ -44,6 +45,7 @@ pub struct MetaState {
     copysets: BTreeMap<CopysetId, Copyset>,
     places: placing::Places,
     snapshots: snapshots::Snapshots,
+    agenda: agenda::Agenda,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     changed: BTreeSet<Key>,
 }
@@ -67,6 +69,7 @@ impl MetaState {
             }
             Command::Members(command) => self.change_members(command),
             Command::Snapshots(command) => self.change_snapshots(command),
+            Command::Agenda(command, now_ms) => self.change_agenda(command, *now_ms),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),
             Command::Restore { now_ms } => {

@@ -6,6 +6,7 @@
 
 use crate::json;
 use crate::state::MetaState;
+use crate::state::agenda::RowId;
 use crate::state::rows::{Key, Loading};
 use crate::state::snapshots::SnapshotId;
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
@@ -46,6 +47,7 @@ const CHUNKSERVERS: TableDefinition<u32, &[u8]> = TableDefinition::new("chunkser
 const COPYSETS: TableDefinition<u32, &[u8]> = TableDefinition::new("copysets");
 const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
 const ERRANDS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
+const AGENDA: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
 
 /// Keys of [`META`].
 const FORMAT: &str = "format";
@@ -113,6 +115,7 @@ impl Store {
             write.open_table(COPYSETS).map_err(|e| failed("tables", e))?;
             write.open_table(SNAPSHOTS).map_err(|e| failed("tables", e))?;
             write.open_table(ERRANDS).map_err(|e| failed("tables", e))?;
+            write.open_table(AGENDA).map_err(|e| failed("tables", e))?;
         }
         commit(write)
     }
@@ -195,6 +198,7 @@ impl Store {
             write.delete_table(COPYSETS)?;
             write.delete_table(SNAPSHOTS)?;
             write.delete_table(ERRANDS)?;
+            write.delete_table(AGENDA)?;
             put_format(&write, state.format_level())?;
             put(&write, state.keys().map(|key| (key, state.row(key))))?;
             put_applied(&write, applied)
@@ -235,7 +239,8 @@ impl Reading {
         self.each(CHUNKSERVERS, |id, row| visit(Key::Chunkserver(ChunkserverId::new(id)), row))?;
         self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))?;
         self.each(SNAPSHOTS, |(id, era), row| visit(Key::Snapshot(SnapshotId::new(id, era)), row))?;
-        self.each(ERRANDS, |id, row| visit(Key::Errands(VolumeId::new(id)), row))
+        self.each(ERRANDS, |id, row| visit(Key::Errands(VolumeId::new(id)), row))?;
+        self.each(AGENDA, |id, row| visit(Key::Agenda(RowId(id)), row))
     }
 
     fn each<K: redb::Key + 'static>(
@@ -276,6 +281,7 @@ fn put(
     let mut copysets = write.open_table(COPYSETS)?;
     let mut snapshots = write.open_table(SNAPSHOTS)?;
     let mut errands = write.open_table(ERRANDS)?;
+    let mut agenda = write.open_table(AGENDA)?;
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
         match key {
@@ -291,6 +297,7 @@ fn put(
             Key::Copyset(id) => put_row(&mut copysets, id.get(), row)?,
             Key::Snapshot(id) => put_row(&mut snapshots, (id.volume.get(), id.era.get()), row)?,
             Key::Errands(id) => put_row(&mut errands, id.get(), row)?,
+            Key::Agenda(id) => put_row(&mut agenda, id.0, row)?,
         }
     }
     Ok(())

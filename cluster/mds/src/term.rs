@@ -13,6 +13,7 @@ use crate::refusal::Refusal;
 use crate::session::Sessions;
 use crate::snapshot::Snapshots;
 use crate::state::MetaState;
+use crate::tasks::Tasks;
 use crate::volume::Volumes;
 use spline_types::Level;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,16 +33,20 @@ pub struct Term {
     pub sessions: Sessions,
     /// Operations on snapshots and clones.
     pub snapshots: Snapshots,
+    /// Operations on tasks, backups and schedules.
+    pub tasks: Tasks,
     /// Operations on chunkservers.
     pub cluster: Cluster,
 }
 
 impl Term {
     fn new(context: Arc<Context>) -> Self {
+        let snapshots = Snapshots::new(Arc::clone(&context));
         Self {
             volumes: Volumes::new(Arc::clone(&context)),
             sessions: Sessions::new(Arc::clone(&context)),
-            snapshots: Snapshots::new(Arc::clone(&context)),
+            tasks: Tasks::new(Arc::clone(&context), snapshots.clone()),
+            snapshots,
             cluster: Cluster::new(Arc::clone(&context)),
             context,
         }

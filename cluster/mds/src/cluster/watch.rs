@@ -167,6 +167,8 @@ impl Cluster {
         if let Some(text) = self.context.ledger.servers_warning() {
             condition.warn_of_metadata(text);
         }
+        let lacks_worker = self.context.crew().is_missing(scene.now);
+        condition.warn_of_tasks(scene.state, lacks_worker);
         self.context.recovery.amend(scene.state, condition)
     }
 

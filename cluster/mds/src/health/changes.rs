@@ -62,6 +62,12 @@ fn remedied(kind: &str) -> &str {
         "no_place" => "every change of replicas has a place",
         "unknown_servers" => "no unknown chunkserver reports any more",
         "builds" => "all chunkservers run the build of this metadata server",
+        "no_worker" => "no task waits for a worker any more",
+        "backup_unserved" => "no restored volume lacks a worker any more",
+        "task_failed" => "no failure of a task is left",
+        "schedule_failed" => "no schedule fails any more",
+        "backup_damaged" => "no damage in backup stores is left to report",
+        "backup_mismatch" => "the alarm of a backup's comparison was dismissed",
         other => other,
     }
 }

@@ -118,6 +118,7 @@ impl pb::cluster_server::Cluster for Service {
                     )
                 })
                 .await
+                .map(|reply| super::workers::with_workers(&term.context, &asked.copysets, reply))
         })
         .await
     }

@@ -98,6 +98,7 @@ impl MetaState {
         for (index, segment) in clone.layer.segments.iter().zip(places.iter().cycle()) {
             self.put_segment(id, index, segment.clone());
         }
+        self.flatten_if_deep(id, now_ms);
         Ok(id)
     }
 

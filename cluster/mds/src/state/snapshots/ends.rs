@@ -18,7 +18,7 @@ impl MetaState {
             }
         });
         let rollback = self.rollback(id.volume).filter(|(to, _)| *to == id).map(|_| "a rollback".to_owned());
-        clones.chain(rollback)
+        clones.chain(rollback).chain(self.agenda.needs(id))
     }
 
     pub(in crate::state) fn hide(&mut self, id: SnapshotId) {

@@ -62,6 +62,7 @@ impl MetaState {
         (volume.epoch, volume.session, volume.run) = (epoch, None, None);
         (volume.lineage.era, volume.lineage.layered) = (era, true);
         self.put_volume(volume);
+        self.void_flatten(to.volume);
         if self.snapshot(to).is_none_or(|row| !row.layered) {
             self.flattened(to.volume);
         }

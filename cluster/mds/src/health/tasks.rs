@@ -1,0 +1,103 @@
+//! Warnings about workers, tasks, backups and schedules.
+
+use super::words::LINES_MAX;
+use super::{Condition, Writes};
+use crate::state::MetaState;
+use crate::state::agenda::{Agenda, Stage, Task};
+
+/// A task that is still tried is warned of after so many failures. Fewer come from an ordinary restart.
+const FAILURES_TOLD: u32 = 3;
+
+impl Condition {
+    /// Adds what is wrong with the agenda.
+    pub fn warn_of_tasks(&mut self, state: &MetaState, lacks_worker: bool) {
+        if lacks_worker {
+            self.warn_of_no_worker(state);
+        }
+        let Agenda { open, ended, schedules, .. } = state.agenda();
+        let alarms =
+            |is_so: fn(&Task) -> bool| ended.iter().rev().filter(move |(_, task)| task.alarms && is_so(task));
+        let mismatches = alarms(|task| task.findings.mismatch).map(|(id, Task { target, .. })| {
+            let text = format!(
+                "data of {target} that counted as unchanged differed from its last backup, so a full one was made; do not rely on its \
+                 earlier backups, report this as a defect, then dismiss it with spline task cancel {id}"
+            );
+            (id, text)
+        });
+        self.warn_of_some("backup_mismatch", mismatches);
+        let damage = alarms(|task| task.findings.damaged_objects > 0).map(|(id, task)| {
+            let (store, count) = (task.work.store().unwrap_or_default(), task.findings.damaged_objects);
+            let text = format!(
+                "task {id} found missing or damaged objects in backup store {store} ({count}); spline backup ls shows which backups they \
+                 hurt: make new ones, delete those, and run spline backup sweep"
+            );
+            (id, text)
+        });
+        self.warn_of_some("backup_damaged", damage);
+        let failing = open.iter().filter(|(_, task)| task.failures >= FAILURES_TOLD);
+        let failures = alarms(|task| task.stage == Stage::Failed).chain(failing).map(|(id, task)| {
+            let fate = match task.stage {
+                Stage::Failed => format!("; order it again, or dismiss this with spline task cancel {id}"),
+                _ => format!(" {} times, and is tried again", task.failures),
+            };
+            (
+                id,
+                format!(
+                    "task {id} ({} of {}) has failed{fate}: {}",
+                    task.work.kind(),
+                    task.target,
+                    task.error
+                ),
+            )
+        });
+        self.warn_of_some("task_failed", failures);
+        let troubled =
+            schedules.iter().filter(|(_, row)| !row.trouble().is_empty()).filter_map(|(id, row)| {
+                let makes =
+                    row.store.as_ref().map_or("snapshots".to_owned(), |store| format!("backups to {store}"));
+                Some((
+                    id,
+                    format!(
+                        "the schedule of {} for {makes} fails: {}",
+                        state.volume(row.volume)?.name,
+                        row.trouble()
+                    ),
+                ))
+            });
+        self.warn_of_some("schedule_failed", troubled);
+    }
+
+    fn warn_of_no_worker(&mut self, state: &MetaState) {
+        let Agenda { open, schedules, pins, .. } = state.agenda();
+        let mut restored = pins.values().filter_map(|pin| state.user_of(pin));
+        if let Some(first) = restored.next() {
+            let text = format!(
+                "no worker runs, so reads wait for what restored volumes still have only in their backups ({}): start spline-worker",
+                and_more(first.name.as_str(), restored.count())
+            );
+            self.warn(Writes::GoOn, "backup_unserved", text);
+        }
+        let scheduled = schedules.values().filter(|schedule| schedule.store.is_some()).count();
+        if open.len() + scheduled > 0 {
+            let text = format!(
+                "no worker runs, so tasks ({}) and schedules for backups ({scheduled}) wait: start spline-worker",
+                open.len()
+            );
+            self.warn(Writes::GoOn, "no_worker", text);
+        }
+    }
+
+    /// Adds the first few of these subjects and texts, and how many more there are.
+    fn warn_of_some(&mut self, kind: &'static str, mut lines: impl Iterator<Item = (impl ToString, String)>) {
+        for (subject, text) in lines.by_ref().take(LINES_MAX - 1) {
+            self.warn_about(kind, subject.to_string(), text);
+        }
+        if let Some((subject, text)) = lines.next() {
+            self.warn_about(kind, subject.to_string(), and_more(&text, lines.count()));
+        }
+    }
+}
+
+fn and_more(text: &str, more: usize) -> String {
+    if more == 0 { text.to_owned() } else { format!("{text}, and {more} more") }
+}

@@ -1,0 +1,187 @@
+//! The service `Backups`: stores, and the backups of volumes in them. For the command line and orchestrators.
+
+use super::tasks::{shown, shown_if_any};
+use super::{Service, name};
+use crate::refusal::Refusal;
+use crate::state::agenda::{Address, Location};
+use crate::tasks::backups::{Ordered, Wanted};
+use crate::tasks::relay::Listed;
+use spline_rpc::mds as pb;
+use spline_types::{Era, VolumeId};
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::backups_server::Backups for Service {
+    async fn add_store(
+        &self,
+        request: Request<pb::BackupStore>,
+    ) -> Result<Response<pb::ExistedReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.add_store", async {
+            let pb::BackupStore { name, url, endpoint, region } = asked;
+            Ok(pb::ExistedReply {
+                existed: term.tasks.add_store(Location { name, url, endpoint, region }).await?,
+            })
+        })
+        .await
+    }
+
+    async fn list_stores(
+        &self,
+        _: Request<pb::ListStoresRequest>,
+    ) -> Result<Response<pb::ListStoresReply>, Status> {
+        let term = self.term().await?;
+        self.serve("backups.list_stores", async {
+            let stores = term
+                .context
+                .ledger
+                .read(|state| state.agenda().stores().map(|row| store(&row.location)).collect());
+            Ok(pb::ListStoresReply { stores: stores.await? })
+        })
+        .await
+    }
+
+    async fn remove_store(
+        &self,
+        request: Request<pb::RemoveStoreRequest>,
+    ) -> Result<Response<pb::ExistedReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.remove_store", async {
+            Ok(pb::ExistedReply { existed: term.tasks.remove_store(&asked.name).await? })
+        })
+        .await
+    }
+
+    async fn create(
+        &self,
+        request: Request<pb::CreateBackupRequest>,
+    ) -> Result<Response<pb::CreateBackupReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.create", async {
+            let source = name(&asked.source)?;
+            let name = (!asked.name.is_empty()).then(|| asked.name.parse()).transpose();
+            let name =
+                name.map_err(|why| Refusal::invalid(format!("backups are named like snapshots: {why}")))?;
+            let wanted = Wanted { source, store: asked.store, name, full: asked.full };
+            let Ordered { address, task, existed } = term.tasks.back_up(&wanted).await?;
+            let task = shown_if_any(&term, task).await?;
+            Ok(pb::CreateBackupReply { id: address.id, task, existed, store: address.store })
+        })
+        .await
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListBackupsRequest>,
+    ) -> Result<Response<pb::BackupList>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.list", async {
+            let backups = term.tasks.backups(&asked.store, &asked.volume).await?;
+            Ok(pb::BackupList { backups: backups.into_iter().map(message).collect() })
+        })
+        .await
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::DeleteBackupRequest>,
+    ) -> Result<Response<pb::ExistedReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.delete", async {
+            let existed = match asked.pin.as_str() {
+                "" => term.tasks.delete_backup(&asked.store, &asked.id).await?,
+                pin => term.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
+            };
+            Ok(pb::ExistedReply { existed })
+        })
+        .await
+    }
+
+    async fn restore(
+        &self,
+        request: Request<pb::RestoreBackupRequest>,
+    ) -> Result<Response<pb::RestoreBackupReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.restore", async {
+            let (name, size) = (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
+            let (existed, task) =
+                term.tasks.restore(&asked.store, &asked.id, &name, size, asked.lazy).await?;
+            let volume = Some(super::volumes::volume(&term.volumes.get(&name).await?));
+            Ok(pb::RestoreBackupReply { volume, task: shown_if_any(&term, task).await?, existed })
+        })
+        .await
+    }
+
+    async fn verify(&self, request: Request<pb::VerifyBackupsRequest>) -> Result<Response<pb::Task>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.verify", async {
+            let percent = if asked.percent == 0 { 100 } else { asked.percent };
+            shown(&term, term.tasks.verify(&asked.store, &asked.id, percent).await?).await
+        })
+        .await
+    }
+
+    async fn sweep(&self, request: Request<pb::SweepStoreRequest>) -> Result<Response<pb::Task>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("backups.sweep", async {
+            shown(&term, term.tasks.sweep(&asked.store, asked.all_clusters).await?).await
+        })
+        .await
+    }
+}
+
+pub(super) fn store(location: &Location) -> pb::BackupStore {
+    let Location { name, url, endpoint, region } = location.clone();
+    pb::BackupStore { name, url, endpoint, region }
+}
+
+pub(super) fn listed(backup: pb::VolumeBackup) -> Listed {
+    let volume = VolumeId::new(backup.volume_id);
+    Listed {
+        address: Address { store: backup.store, cluster: backup.cluster, volume, id: backup.id },
+        era: Era::new(backup.era),
+        size: backup.size_bytes,
+        created_ms: backup.created_unix_ms,
+        volume: backup.volume,
+        name: backup.name,
+        block_size: backup.block_size,
+        scheduled: backup.scheduled,
+        stored_bytes: backup.stored_bytes,
+        own_bytes: backup.own_bytes,
+        deleted: backup.deleted,
+        pins: backup.pins,
+        damaged_objects: backup.damaged_objects,
+        unreadable: backup.unreadable,
+    }
+}
+
+fn message(backup: Listed) -> pb::VolumeBackup {
+    let Address { store, cluster, volume, id } = backup.address;
+    pb::VolumeBackup {
+        id,
+        store,
+        cluster,
+        volume_id: volume.get(),
+        era: backup.era.get(),
+        size_bytes: backup.size,
+        created_unix_ms: backup.created_ms,
+        volume: backup.volume,
+        name: backup.name,
+        block_size: backup.block_size,
+        scheduled: backup.scheduled,
+        stored_bytes: backup.stored_bytes,
+        own_bytes: backup.own_bytes,
+        deleted: backup.deleted,
+        pins: backup.pins,
+        damaged_objects: backup.damaged_objects,
+        unreadable: backup.unreadable,
+    }
+}

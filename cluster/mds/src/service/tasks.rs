@@ -1,0 +1,153 @@
+//! The services `Tasks` and `Schedules`. For the command line and orchestrators.
+
+use super::{Service, name};
+use crate::refusal::Refusal;
+use crate::state::agenda::{Findings, Progress, RowId, Schedule, Stage, Task};
+use crate::tasks::crew::Worker;
+use crate::term::Term;
+use spline_rpc::mds as pb;
+use spline_types::VolumeName;
+use std::time::Instant;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::tasks_server::Tasks for Service {
+    async fn flatten(
+        &self,
+        request: Request<pb::FlattenRequest>,
+    ) -> Result<Response<pb::FlattenReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("tasks.flatten", async {
+            let id = term.tasks.flatten(&name(&asked.volume)?).await?;
+            Ok(pb::FlattenReply { task: shown_if_any(&term, id).await? })
+        })
+        .await
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListTasksRequest>,
+    ) -> Result<Response<pb::ListTasksReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("tasks.list", async {
+            let tasks =
+                term.tasks.list(asked.ended).await?.into_iter().map(|(id, row)| task(id, row)).collect();
+            let workers =
+                term.context.crew().living(Instant::now()).map(|(_, living)| worker(living)).collect();
+            Ok(pb::ListTasksReply { tasks, workers })
+        })
+        .await
+    }
+
+    async fn get(&self, request: Request<pb::TaskRequest>) -> Result<Response<pb::Task>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("tasks.get", async { shown(&term, RowId(asked.id)).await }).await
+    }
+
+    async fn cancel(&self, request: Request<pb::TaskRequest>) -> Result<Response<pb::Task>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("tasks.cancel", async {
+            term.tasks.cancel(RowId(asked.id)).await?;
+            shown(&term, RowId(asked.id)).await
+        })
+        .await
+    }
+}
+
+#[tonic::async_trait]
+impl pb::schedules_server::Schedules for Service {
+    async fn set(
+        &self,
+        request: Request<pb::SetScheduleRequest>,
+    ) -> Result<Response<pb::SetScheduleReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("schedules.set", async {
+            let (volume, store) = (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
+            let row = match asked.rule.trim().eq_ignore_ascii_case("off") {
+                true => term.tasks.unschedule(&volume, store).await.map(|()| None)?,
+                false => {
+                    term.tasks.schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?).await?
+                }
+            };
+            Ok(pb::SetScheduleReply { schedule: row.map(|row| schedule(&volume, &row)) })
+        })
+        .await
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListSchedulesRequest>,
+    ) -> Result<Response<pb::ListSchedulesReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("schedules.list", async {
+            let only = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
+            let all = term.tasks.schedules(only.as_ref(), asked.backups).await?;
+            Ok(pb::ListSchedulesReply {
+                schedules: all.iter().map(|(volume, _, row)| schedule(volume, row)).collect(),
+            })
+        })
+        .await
+    }
+}
+
+/// The message for a task as it is now.
+pub(super) async fn shown(term: &Term, id: RowId) -> Result<pb::Task, Refusal> {
+    Ok(task(id, term.tasks.get(id).await?))
+}
+
+pub(super) async fn shown_if_any(term: &Term, id: Option<RowId>) -> Result<Option<pb::Task>, Refusal> {
+    let Some(id) = id else { return Ok(None) };
+    shown(term, id).await.map(Some)
+}
+
+fn task(id: RowId, task: Task) -> pb::Task {
+    let Progress { done, total, read, sent } = task.progress;
+    let Findings { base, mismatch, objects, removed_bytes, damaged_objects, hurt } = task.findings;
+    let outcome = pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt };
+    pb::Task {
+        id: id.0,
+        kind: task.work.kind().to_owned(),
+        target: task.target,
+        state: task.stage.name().to_owned(),
+        attempt: task.attempt,
+        worker: task.worker,
+        progress: Some(pb::TaskProgress {
+            done_bytes: done,
+            total_bytes: total,
+            read_bytes: read,
+            sent_bytes: sent,
+        }),
+        error: task.error,
+        created_unix_ms: task.created_ms,
+        ended_unix_ms: task.ended_ms,
+        store: task.work.store().unwrap_or_default().to_owned(),
+        backup: task.work.backup().map(|backup| backup.address.id.clone()).unwrap_or_default(),
+        outcome: (task.stage == Stage::Done).then_some(outcome),
+    }
+}
+
+fn worker(Worker { id, address, version, newest_level }: &Worker) -> pb::Worker {
+    pb::Worker {
+        id: *id,
+        address: address.to_string(),
+        version: version.clone(),
+        newest_level: newest_level.get(),
+    }
+}
+
+fn schedule(volume: &VolumeName, row: &Schedule) -> pb::Schedule {
+    pb::Schedule {
+        volume: volume.to_string(),
+        store: row.store.clone().unwrap_or_default(),
+        rule: row.rule.to_string(),
+        next_unix_ms: row.next_ms,
+        last_unix_ms: row.last_ms,
+        error: row.trouble().to_owned(),
+    }
+}

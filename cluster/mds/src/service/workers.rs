@@ -1,0 +1,221 @@
+//! The service `Workers`, and the workers' part of the routes.
+
+use super::Service;
+use super::backups::{listed, store};
+use crate::context::Context;
+use crate::refusal::Refusal;
+use crate::state::MetaState;
+use crate::state::agenda::{Address, Attempt, Ending, Findings, Location, Progress, RowId, Work};
+use crate::tasks::clipped;
+use crate::tasks::crew::Worker;
+use crate::tasks::relay::{Question, Reply};
+use crate::tasks::work::{Orders, Report};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::store_question::Question as Asked;
+use spline_rpc::mds::task_order::Work as Told;
+use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
+use std::net::SocketAddr;
+use std::time::Instant;
+use tonic::{Request, Response, Status};
+
+/// Most hurt backups that a task's row names. `backup ls` shows all.
+const HURT_MAX: usize = 16;
+
+#[tonic::async_trait]
+impl pb::workers_server::Workers for Service {
+    async fn poll(
+        &self,
+        request: Request<pb::PollWorkRequest>,
+    ) -> Result<Response<pb::PollWorkReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("workers.poll", async {
+            let Orders { begin, stop, questions } = term.tasks.poll(&report(asked)?).await?;
+            let stopped =
+                |Attempt { task, number }| pb::TaskAttempt { task: task.0, attempt: number, progress: None };
+            Ok(pb::PollWorkReply {
+                orders: Vec::from_iter(term.context.ledger.peek(|state| order(state, begin?))),
+                stop: stop.into_iter().map(stopped).collect(),
+                questions: questions.into_iter().map(question).collect(),
+            })
+        })
+        .await
+    }
+
+    async fn finish(
+        &self,
+        request: Request<pb::FinishTaskRequest>,
+    ) -> Result<Response<pb::WorkReceipt>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("workers.finish", async {
+            let (attempt, progress) = attempt(asked.attempt.unwrap_or_default());
+            let ending = match asked.failure {
+                None => Ending::Done(findings(asked.outcome.unwrap_or_default())),
+                Some(failure) if failure.transient => Ending::Hindered(clipped(&failure.message)),
+                Some(failure) => Ending::Failed(clipped(&failure.message)),
+            };
+            term.tasks.finish(attempt, progress, ending).await.map(|()| pb::WorkReceipt {})
+        })
+        .await
+    }
+
+    async fn answer(&self, request: Request<pb::StoreAnswer>) -> Result<Response<pb::WorkReceipt>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("workers.answer", async {
+            let backups = asked.backups.into_iter().map(listed).collect();
+            let segments = asked.segments.into_iter().map(SegmentIndex::new).collect();
+            let answer = asked.failure.map(refusal).map_or(Ok(Reply { backups, segments }), Err);
+            term.context.crew().answer(asked.question, answer);
+            Ok(pb::WorkReceipt {})
+        })
+        .await
+    }
+
+    async fn find_layer(
+        &self,
+        request: Request<pb::FindLayerRequest>,
+    ) -> Result<Response<pb::FindLayerReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("workers.find_layer", async {
+            let found =
+                term.context.ledger.read(|state| layer(state, VolumeId::new(asked.volume_id))).await?;
+            if found.is_err() {
+                // Guests get errors for a layer that is gone, so an old copy must not say that.
+                term.context.may_decide().await?;
+                term.context.ledger.peek(MetaState::require_recovered)?;
+            }
+            found
+        })
+        .await
+    }
+}
+
+/// Adds the living workers as the members of their copyset, if anybody may read from them.
+pub(super) fn with_workers(context: &Context, wanted: &[u32], mut reply: pb::RoutesReply) -> pb::RoutesReply {
+    let copyset = CopysetId::WORKERS.get();
+    if wanted.contains(&copyset) || context.ledger.peek(|state| !state.agenda().pins.is_empty()) {
+        let mut members = Vec::new();
+        for (seat, worker) in context.crew().living(Instant::now()) {
+            let (id, address) = (seat.get(), worker.address.to_string());
+            members.push(id);
+            reply.chunkservers.push(pb::ChunkserverAddress { id, address, store_uuid: String::new() });
+        }
+        if wanted.is_empty() || wanted.contains(&copyset) {
+            reply.routes.push(pb::Route { copyset, members, leader: 0 });
+        }
+    }
+    reply
+}
+
+fn layer(state: &MetaState, id: VolumeId) -> Result<pb::FindLayerReply, Refusal> {
+    let gone = || Refusal::not_found(format!("no volume reads from this backup any more: layer={id}"));
+    let backup = state.agenda().layer(id).ok_or_else(gone)?;
+    Ok(pb::FindLayerReply {
+        store: Some(store(state.agenda().store(&backup.store)?)),
+        backup: Some(address(backup)),
+    })
+}
+
+fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
+    let pb::Worker { id, address, version, newest_level } = asked.worker.unwrap_or_default();
+    let Some(address) = address.parse::<SocketAddr>().ok().filter(|address| !address.ip().is_unspecified())
+    else {
+        return Err(Refusal::invalid(format!(
+            "a worker must name an IP address and port that gateways can reach: address={:?}",
+            clipped(&address)
+        )));
+    };
+    Ok(Report {
+        worker: Worker { id, address, version: clipped(&version), newest_level: Level::new(newest_level) },
+        running: asked.running.into_iter().map(attempt).collect(),
+        answering: asked.answering,
+        has_room: asked.room > 0,
+        leaving: asked.leaving,
+    })
+}
+
+fn attempt(told: pb::TaskAttempt) -> (Attempt, Progress) {
+    let pb::TaskProgress { done_bytes, total_bytes, read_bytes, sent_bytes } =
+        told.progress.unwrap_or_default();
+    let progress = Progress { done: done_bytes, total: total_bytes, read: read_bytes, sent: sent_bytes };
+    (Attempt { task: RowId(told.task), number: told.attempt }, progress)
+}
+
+fn findings(told: pb::TaskOutcome) -> Findings {
+    let pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt } = told;
+    let hurt = hurt.iter().take(HURT_MAX).map(|id| clipped(id)).collect();
+    Findings { base: clipped(&base), mismatch, objects, removed_bytes, damaged_objects, hurt }
+}
+
+/// Never `Unavailable`: callers would take that for a failure of this server.
+fn refusal(failure: pb::WorkFailure) -> Refusal {
+    let message = clipped(&failure.message);
+    match failure {
+        pb::WorkFailure { not_found: true, .. } => Refusal::not_found(message),
+        pb::WorkFailure { invalid: true, .. } => Refusal::invalid(message),
+        _ => Refusal::precondition(message),
+    }
+}
+
+/// All that a worker needs for an attempt; `None` if that is void already.
+fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
+    let agenda = state.agenda();
+    let work = &agenda.attempted(attempt)?.work;
+    let told = match work.clone() {
+        Work::Flatten(id) => {
+            let segments = state.segments(id).map(|(index, segment)| pb::Segment {
+                index: index.get(),
+                copysets: segment.turns().iter().map(|copyset| copyset.get()).collect(),
+            });
+            let layers = super::eras::layers(state, state.layers(state.volume(id)?));
+            Told::Flatten(pb::FlattenWork { volume_id: id.get(), segments: segments.collect(), layers })
+        }
+        Work::Backup(backup) => Told::Backup(pb::BackupWork {
+            backup: Some(address(&backup.address)),
+            era: backup.era.get(),
+            volume: backup.volume,
+            name: backup.name,
+            created_unix_ms: backup.cut_ms,
+            scheduled: backup.scheduled,
+            full: backup.full,
+        }),
+        Work::Sweep { all_clusters, .. } => {
+            let cluster = if all_clusters { "" } else { state.cluster() }.to_owned();
+            let running = agenda.backups().map(|(_, backup)| backup.address.id.clone()).collect();
+            Told::Sweep(pb::SweepWork {
+                filter: Some(pb::BackupAddress { cluster, ..Default::default() }),
+                running,
+            })
+        }
+        Work::Verify { only, percent, .. } => Told::Verify(pb::VerifyWork {
+            filter: Some(only.as_ref().map(address).unwrap_or_default()),
+            percent,
+        }),
+    };
+    let store = work.store().and_then(|name| agenda.store(name).ok()).map(store);
+    Some(pb::TaskOrder { task: attempt.task.0, attempt: attempt.number, store, work: Some(told) })
+}
+
+fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQuestion {
+    let any = pb::BackupAddress::default();
+    let pin = |backup, user| pb::BackupPin { backup: Some(address(&backup)), user };
+    let asked = match question {
+        Question::Test => Asked::Test(true),
+        Question::ListAll => Asked::List(any),
+        Question::ListVolume(cluster, volume) => {
+            Asked::List(pb::BackupAddress { cluster, volume_id: volume.get(), ..any })
+        }
+        Question::Find(id) => Asked::List(pb::BackupAddress { id, ..any }),
+        Question::Delete(backup) => Asked::Delete(address(&backup)),
+        Question::Pin(backup, user) => Asked::Pin(pin(backup, user)),
+        Question::Unpin(backup, user) => Asked::Unpin(pin(backup, user)),
+    };
+    pb::StoreQuestion { id, store: Some(store(&location)), question: Some(asked) }
+}
+
+fn address(Address { cluster, volume, id, .. }: &Address) -> pb::BackupAddress {
+    pb::BackupAddress { cluster: cluster.clone(), volume_id: volume.get(), id: id.clone() }
+}

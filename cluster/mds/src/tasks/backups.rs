@@ -1,0 +1,219 @@
+//! Adds and removes stores; orders, deletes and checks backups.
+
+use super::relay::{Question, random_id};
+use super::{TEXT_MAX, Tasks};
+use crate::refusal::Refusal;
+use crate::snapshot::Origin;
+use crate::state::MetaState;
+use crate::state::agenda::{Address, AgendaCommand, Backup, Location, RowId, Wish, Work};
+use crate::state::snapshots::SnapshotId;
+use spline_types::{SnapshotName, VolumeName};
+use std::time::Duration;
+
+/// Longest name of a store, bytes. It is a key in the configuration of workers.
+const NAME_MAX: usize = 64;
+/// How long the removal of a store waits for its chores. The store may be gone for good.
+const LAST_CHORES_LIMIT: Duration = Duration::from_secs(5);
+
+/// A request for a backup.
+pub struct Wanted {
+    /// A volume or a snapshot.
+    pub source: VolumeName,
+    /// Empty: the only one.
+    pub store: String,
+    /// Makes the request repeatable.
+    pub name: Option<SnapshotName>,
+    /// Build on no earlier backup.
+    pub full: bool,
+}
+
+/// The backup that fulfils it.
+pub struct Ordered {
+    /// Where it lies.
+    pub address: Address,
+    /// `None` if it was complete before.
+    pub task: Option<RowId>,
+    /// An earlier request has ordered it.
+    pub existed: bool,
+}
+
+impl Tasks {
+    /// Has a worker test a store, and adds it. Returns whether it was there before.
+    pub async fn add_store(&self, mut store: Location) -> Result<bool, Refusal> {
+        check_store(&store)?;
+        for text in [&mut store.url, &mut store.endpoint] {
+            text.truncate(text.trim_end_matches('/').len().max(1));
+        }
+        self.may_change("a backup store").await?;
+        let existed = self.context.ledger.read(|state| state.agenda().has_store(&store)).await??;
+        if !existed {
+            self.ask_at(store.clone(), Question::Test).await?;
+            self.log(AgendaCommand::AddStore(store.clone())).await?;
+            tracing::info!(name = store.name, url = store.url, "backup store added");
+        }
+        Ok(existed)
+    }
+
+    /// Forgets a store. Returns whether it was there.
+    pub async fn remove_store(&self, name: &str) -> Result<bool, Refusal> {
+        check_store_name(name)?;
+        self.may_change("a backup store").await?;
+        if self.context.ledger.read(|state| state.agenda().store(name).is_err()).await? {
+            return Ok(false);
+        }
+        let is_clean = self.clear_up(name).await?;
+        self.log(AgendaCommand::RemoveStore(name.to_owned())).await?;
+        tracing::info!(name, pins_or_parts_left = !is_clean, "backup store removed");
+        Ok(true)
+    }
+
+    /// Removes the pins and unfinished backups that are due to go, without waiting for the next tick. Returns whether that succeeded.
+    async fn clear_up(&self, store: &str) -> Result<bool, Refusal> {
+        self.keep_up().await?;
+        Ok(matches!(tokio::time::timeout(LAST_CHORES_LIMIT, self.do_chores(store)).await, Ok(Ok(()))))
+    }
+
+    /// Orders a backup, unless the same is under way or in the store. Returns after the cut.
+    pub async fn back_up(&self, Wanted { source, store, name, full }: &Wanted) -> Result<Ordered, Refusal> {
+        self.may_change("a backup").await?;
+        let store = &self.store(store).await?.name;
+        let named =
+            |state: &MetaState| source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose();
+        let snapshot: Result<_, Refusal> = self.context.ledger.read(named).await?;
+        let snapshot = snapshot?;
+        let volume = match snapshot {
+            Some(snapshot) => snapshot.volume,
+            None => self.volume(source).await?.id,
+        };
+        // Who asks for a full backup does not trust the one that exists.
+        let era = snapshot.map(|snapshot| snapshot.era).filter(|_| !full || name.is_some());
+        let wish = Wish { store, volume, era, name: name.as_ref().map(SnapshotName::as_str) };
+        let seen = self.context.ledger.read(|state| state.agenda().last()).await?;
+        if let Some(ordered) = self.ordered_before(&wish, seen).await? {
+            return Ok(ordered);
+        }
+        let snapshot = match snapshot {
+            Some(snapshot) => snapshot,
+            None => self.cut_hidden(source).await?,
+        };
+        let backup = Backup { full: *full, ..self.new_backup(snapshot, store, wish.name)? };
+        let own = backup.address.clone();
+        let task = self
+            .add(AgendaCommand::BackUp { backup, by_era: era.is_some(), by_name: name.is_some(), seen })
+            .await?;
+        let ordered = self.ordered_by(task).await?;
+        tracing::info!(%source, store, backup = ordered.address.id, %task, "backup ordered");
+        Ok(Ordered { existed: ordered.address != own, ..ordered })
+    }
+
+    async fn ordered_before(&self, wish: &Wish<'_>, seen: RowId) -> Result<Option<Ordered>, Refusal> {
+        if wish.era.is_none() && wish.name.is_none() {
+            return Ok(None);
+        }
+        if let Some(task) = self.context.ledger.read(|state| state.agenda().fulfilling(wish, seen)).await?? {
+            return self.ordered_by(task).await.map(Some);
+        }
+        for backup in self.backups_of(wish.store, wish.volume).await?.into_iter().rev() {
+            if backup.damaged_objects == 0 && wish.is_met_by(backup.era, &backup.name)? {
+                return Ok(Some(Ordered { address: backup.address, task: None, existed: true }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn ordered_by(&self, task: RowId) -> Result<Ordered, Refusal> {
+        match self.get(task).await?.work {
+            Work::Backup(backup) => Ok(Ordered { address: backup.address, task: Some(task), existed: true }),
+            _ => Err(Refusal::internal(format!("the task makes no backup: task={task}"))),
+        }
+    }
+
+    pub(super) async fn cut_hidden(&self, volume: &VolumeName) -> Result<SnapshotId, Refusal> {
+        let cut = self.snapshots.cut(std::slice::from_ref(volume), Origin::Hidden, false).await?;
+        cut.ids
+            .first()
+            .copied()
+            .ok_or_else(|| Refusal::internal(format!("the cut has no snapshot: name={volume}")))
+    }
+
+    pub(super) fn new_backup(
+        &self,
+        snapshot: SnapshotId,
+        store: &str,
+        name: Option<&str>,
+    ) -> Result<Backup, Refusal> {
+        let address = Address {
+            store: store.to_owned(),
+            cluster: self.cluster(),
+            volume: snapshot.volume,
+            id: random_id(),
+        };
+        self.context.ledger.peek(|state| {
+            let row = state.ready(snapshot)?;
+            let name = name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
+            let volume =
+                state.owner(snapshot.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
+            Ok(Backup {
+                address,
+                era: snapshot.era,
+                cut_ms: row.created_ms,
+                volume,
+                name,
+                scheduled: false,
+                full: false,
+            })
+        })
+    }
+
+    /// Deletes a backup. Volumes that were restored from it read on. Returns whether it was there.
+    pub async fn delete_backup(&self, store: &str, id: &str) -> Result<bool, Refusal> {
+        self.may_change("a backup").await?;
+        let Some(backup) = self.find(store, id).await?.filter(|backup| !backup.deleted) else {
+            return Ok(false);
+        };
+        self.ask(&backup.address.store, Question::Delete(backup.address.clone())).await?;
+        tracing::info!(backup = id, store = backup.address.store, "backup deleted");
+        Ok(true)
+    }
+
+    /// Has a share of the objects of one backup read, or with an empty id of all.
+    pub async fn verify(&self, store: &str, id: &str, percent: u32) -> Result<RowId, Refusal> {
+        if !(1..=100).contains(&percent) {
+            return Err(Refusal::invalid(format!("the part must be from 1% to 100%: part={percent}%")));
+        }
+        self.may_change("a backup").await?;
+        let only = if id.is_empty() { None } else { Some(self.existing(store, id).await?.address) };
+        let store = self.store(only.as_ref().map_or(store, |backup| &backup.store)).await?.name;
+        self.add(AgendaCommand::Start(Work::Verify { store, only, percent })).await
+    }
+
+    /// Has a store swept now.
+    pub async fn sweep(&self, store: &str, all_clusters: bool) -> Result<RowId, Refusal> {
+        self.may_change("a backup store").await?;
+        let store = self.store(store).await?.name;
+        self.clear_up(&store).await?;
+        self.add(AgendaCommand::Start(Work::Sweep { store, all_clusters })).await
+    }
+}
+
+fn check_store_name(name: &str) -> Result<(), Refusal> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    match (1..=NAME_MAX).contains(&name.len()) && name.chars().all(allowed) {
+        true => Ok(()),
+        false => Err(Refusal::invalid(format!(
+            "not a name for a backup store: value={:?}; use 1 to {NAME_MAX} letters, digits, '_' and '-'",
+            super::clipped(name)
+        ))),
+    }
+}
+
+/// Checks what concerns the row. The worker judges the rest.
+fn check_store(Location { name, url, endpoint, region }: &Location) -> Result<(), Refusal> {
+    check_store_name(name)?;
+    match [url, endpoint, region].into_iter().all(|text| *text == super::clipped(text)) {
+        true => Ok(()),
+        false => Err(Refusal::invalid(format!(
+            "place, endpoint and region must be one short line each: name={name} max={TEXT_MAX}"
+        ))),
+    }
+}

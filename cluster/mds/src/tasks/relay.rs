@@ -1,0 +1,180 @@
+//! Asks a backup store through a worker, and finds backups that way. The store alone knows which backups there are.
+
+use super::Tasks;
+use super::crew::QUESTION_SILENCE;
+use crate::refusal::Refusal;
+use crate::state::MetaState;
+use crate::state::agenda::{Address, Location};
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use spline_types::{Era, SegmentIndex, VolumeId};
+use std::time::{Duration, Instant};
+
+/// Enough to list the backups of some thousand volumes.
+const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+/// How often a question that waits checks whether an answer can still come.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Digits of a backup's id.
+const ID_DIGITS: usize = 16;
+
+/// What a worker is to do with a store. Each may be done twice.
+#[derive(Clone, Debug)]
+pub enum Question {
+    /// Tests whether it is fit for backups.
+    Test,
+    /// Lists all backups.
+    ListAll,
+    /// Lists those of a cluster's volume.
+    ListVolume(String, VolumeId),
+    /// Lists the one with this id.
+    Find(String),
+    /// Deletes one.
+    Delete(Address),
+    /// Pins one for this user.
+    Pin(Address, String),
+    /// Removes such a pin.
+    Unpin(Address, String),
+}
+
+/// The answer to a [`Question`].
+#[derive(Debug)]
+pub struct Reply {
+    /// What was listed.
+    pub backups: Vec<Listed>,
+    /// Where the pinned backup has data.
+    pub segments: Vec<SegmentIndex>,
+}
+
+/// A backup as its store describes it. The fields are those of `VolumeBackup` in `tasks.proto`.
+#[derive(Clone, Debug)]
+pub struct Listed {
+    pub(crate) address: Address,
+    pub(crate) volume: String,
+    pub(crate) name: String,
+    pub(crate) era: Era,
+    pub(crate) size: u64,
+    pub(crate) block_size: u32,
+    pub(crate) created_ms: u64,
+    pub(crate) scheduled: bool,
+    pub(crate) stored_bytes: u64,
+    pub(crate) own_bytes: u64,
+    pub(crate) deleted: bool,
+    pub(crate) pins: Vec<String>,
+    pub(crate) damaged_objects: u64,
+    pub(crate) unreadable: bool,
+}
+
+impl Tasks {
+    pub(super) async fn ask_at(&self, store: Location, question: Question) -> Result<Reply, Refusal> {
+        let (name, began) = (store.name.clone(), Instant::now());
+        let mut reply = self.context.crew().ask(store, question)?;
+        self.news.notify_waiters();
+        while began.elapsed() < ANSWER_LIMIT {
+            if let Ok(answer) = tokio::time::timeout(LOOK_EVERY, &mut reply).await {
+                return answer.map_err(|_| Refusal::internal("a question to a worker was dropped"))?;
+            }
+            self.context.ledger.read(|_| ()).await?;
+            if self.is_over() {
+                return Err(Refusal::unavailable("the lead of the metadata was interrupted, try again"));
+            }
+            // A worker that is just being started gets time to call.
+            if began.elapsed() >= QUESTION_SILENCE && self.context.crew().is_missing(Instant::now()) {
+                return Err(Refusal::precondition(format!(
+                    "no worker runs, and only workers reach backup stores: start spline-worker: store={name}"
+                )));
+            }
+        }
+        Err(Refusal::precondition(format!(
+            "the store has not answered in time, see the log of spline-worker: store={name} limit={ANSWER_LIMIT:?}"
+        )))
+    }
+
+    pub(super) async fn ask(&self, store: &str, question: Question) -> Result<Reply, Refusal> {
+        self.ask_at(self.store(store).await?, question).await
+    }
+
+    /// The backups that a question lists, without those that are not done as tasks: they may still be deleted unasked.
+    pub(super) async fn listed(&self, store: &str, question: Question) -> Result<Vec<Listed>, Refusal> {
+        let unsettled = || self.context.ledger.read(|state| state.agenda().unsettled_backups());
+        let before = unsettled().await?;
+        let mut backups = self.ask(store, question).await?.backups;
+        let after = unsettled().await?;
+        backups.retain(|backup| !before.contains(&backup.address.id) && !after.contains(&backup.address.id));
+        backups.iter_mut().for_each(|backup| store.clone_into(&mut backup.address.store));
+        Ok(backups)
+    }
+
+    /// The backups of a volume of this cluster that are not deleted, in the order of their cuts.
+    pub(super) async fn backups_of(&self, store: &str, volume: VolumeId) -> Result<Vec<Listed>, Refusal> {
+        let mut backups = self.listed(store, Question::ListVolume(self.cluster(), volume)).await?;
+        backups.retain(|backup| !backup.deleted);
+        backups.sort_by_key(|backup| backup.era);
+        Ok(backups)
+    }
+
+    /// The backups in a store of the volumes that have or had a name, the oldest first. An empty text stands for all.
+    pub async fn backups(&self, store: &str, volume: &str) -> Result<Vec<Listed>, Refusal> {
+        let stores = self.stores_meant(store).await?;
+        let mut backups =
+            try_join_all(stores.iter().map(|store| self.listed(store, Question::ListAll))).await?.concat();
+        let cluster = self.cluster();
+        let id = self.context.ledger.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
+        let is_own = |address: &Address| address.cluster == cluster && Some(address.volume) == id;
+        backups.retain(|backup| volume.is_empty() || backup.volume == volume || is_own(&backup.address));
+        backups.sort_by_key(|backup| (backup.created_ms, backup.era));
+        Ok(backups)
+    }
+
+    /// Looks for a backup. A store that fails matters only if no other has it.
+    pub(super) async fn find(&self, store: &str, id: &str) -> Result<Option<Listed>, Refusal> {
+        if id.len() != ID_DIGITS || !id.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+            return Err(Refusal::invalid(format!(
+                "not the id of a backup: value={:?}; use the {ID_DIGITS} hex digits that `spline backup ls` shows",
+                super::clipped(id)
+            )));
+        }
+        let making =
+            |state: &MetaState| Some(state.agenda().backups().find(|(_, backup)| backup.address.id == id)?.0);
+        if let Some(task) = self.context.ledger.read(making).await? {
+            return Err(Refusal::in_use(format!(
+                "the backup is still being made: run `spline task wait {task}` or `spline task cancel {task}`: backup={id}"
+            )));
+        }
+        let stores = self.stores_meant(store).await?;
+        let mut answers: FuturesUnordered<_> =
+            stores.iter().map(|store| self.listed(store, Question::Find(id.to_owned()))).collect();
+        let mut otherwise = Ok(None);
+        while let Some(answer) = answers.next().await {
+            match answer.map(|backups| backups.into_iter().find(|backup| backup.address.id == id)) {
+                Ok(None) => {}
+                Ok(found) => return Ok(found),
+                failed => otherwise = failed,
+            }
+        }
+        otherwise
+    }
+
+    /// Like [`Self::find`], for a backup that must exist.
+    pub(super) async fn existing(&self, store: &str, id: &str) -> Result<Listed, Refusal> {
+        self.find(store, id).await?.filter(|backup| !backup.deleted).ok_or_else(|| {
+            Refusal::not_found(format!(
+                "no such backup, see `spline backup ls` and `spline backup store ls`: backup={id}"
+            ))
+        })
+    }
+
+    async fn stores_meant(&self, store: &str) -> Result<Vec<String>, Refusal> {
+        let all =
+            |state: &MetaState| state.agenda().stores().map(|store| store.location.name.clone()).collect();
+        match store {
+            "" => self.context.ledger.read(all).await,
+            store => Ok(vec![store.to_owned()]),
+        }
+    }
+}
+
+/// A new id for a backup or a pin.
+pub(super) fn random_id() -> String {
+    format!("{:0ID_DIGITS$x}", rand::random::<u64>())
+}

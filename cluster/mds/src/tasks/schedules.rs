@@ -1,0 +1,143 @@
+//! Sets and runs schedules. Old snapshots and backups go only after a new one is complete, and only those that a schedule has made.
+
+use super::Tasks;
+use super::relay::{Listed, Question};
+use crate::context::unix_ms;
+use crate::refusal::Refusal;
+use crate::rule::{Rule, name_at};
+use crate::snapshot::Origin;
+use crate::state::MetaState;
+use crate::state::agenda::{Address, AgendaCommand, Backup, RowId, Schedule, Work};
+use spline_types::VolumeName;
+use spline_types::limits::VOLUME_SNAPSHOTS_MAX;
+
+/// Most backups of a volume that a worker puts into one store.
+const VOLUME_BACKUPS_MAX: usize = 500;
+
+impl Tasks {
+    /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name means the only store.
+    pub async fn schedule(
+        &self,
+        name: &VolumeName,
+        store: Option<&str>,
+        rule: Rule,
+    ) -> Result<Option<Schedule>, Refusal> {
+        // The new one is made before an old one goes.
+        let limit = if store.is_some() { VOLUME_BACKUPS_MAX } else { VOLUME_SNAPSHOTS_MAX } - 1;
+        if rule.most_kept() > limit {
+            return Err(Refusal::invalid(format!(
+                "a volume can not have so many, keep fewer: kept={} limit={limit}",
+                rule.most_kept()
+            )));
+        }
+        self.may_change("a schedule").await?;
+        let volume = self.volume(name).await?.id;
+        let store = match store {
+            Some(store) => Some(self.store(store).await?.name),
+            None => snapshot_name(name).map(|_| None)?,
+        };
+        self.log(AgendaCommand::Schedule(volume, store.clone(), rule.clone())).await?;
+        tracing::info!(%name, store, %rule, "schedule set");
+        self.context
+            .ledger
+            .read(|state| Some(state.agenda().schedule_of(volume, store.as_deref())?.1.clone()))
+            .await
+    }
+
+    /// Removes such a schedule. An empty name means all stores.
+    pub async fn unschedule(&self, name: &VolumeName, store: Option<&str>) -> Result<(), Refusal> {
+        self.may_change("a schedule").await?;
+        let mut meant = self.schedules(Some(name), store.is_some()).await?;
+        if let Some(store) = store.filter(|store| !store.is_empty()) {
+            let store = Some(self.store(store).await?.name);
+            meant.retain(|(_, _, schedule)| schedule.store == store);
+        }
+        self.log(AgendaCommand::Unschedule(meant.into_iter().map(|(_, id, _)| id).collect())).await?;
+        tracing::info!(%name, store, "schedule turned off");
+        Ok(())
+    }
+
+    /// The schedules for backups, or else for snapshots, by the names of their volumes.
+    pub async fn schedules(
+        &self,
+        only: Option<&VolumeName>,
+        backups: bool,
+    ) -> Result<Vec<(VolumeName, RowId, Schedule)>, Refusal> {
+        let only = match only {
+            Some(name) => Some(self.volume(name).await?.id),
+            None => None,
+        };
+        let all = self.context.ledger.read(|state| {
+            (state.agenda().schedules.iter())
+                .filter(|(_, row)| {
+                    row.store.is_some() == backups && only.is_none_or(|only| only == row.volume)
+                })
+                .filter_map(|(id, row)| Some((state.volume(row.volume)?.name.clone(), *id, row.clone())))
+                .collect::<Vec<_>>()
+        });
+        let mut all = all.await?;
+        all.sort_by(|a, b| a.0.cmp(&b.0));
+        Ok(all)
+    }
+
+    /// Runs a schedule that is due. If the leader changes before that is logged, it runs once more.
+    pub(super) async fn run_schedule(&self, id: RowId) -> Result<(), Refusal> {
+        let look = |state: &MetaState| {
+            let schedule = state.agenda().schedules.get(&id)?;
+            Some((state.volume(schedule.volume)?.name.clone(), schedule.store.clone()))
+        };
+        let Some((name, store)) = self.context.ledger.read(look).await? else { return Ok(()) };
+        let (kind, result) = match store {
+            Some(store) => ("backup", self.scheduled_backup(&name, &store).await),
+            None => ("snapshot", self.scheduled_snapshot(&name).await),
+        };
+        self.context.metrics.tasks.schedule_ran(kind, result.is_ok());
+        self.log(AgendaCommand::Ran(id, result.err().map(|refusal| refusal.message))).await.map(drop)
+    }
+
+    async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
+        self.snapshots.cut(&[snapshot_name(volume)?], Origin::Schedule, false).await.map(drop)
+    }
+
+    async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
+        let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
+        self.log(AgendaCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await.map(drop)
+    }
+
+    /// Deletes the backups that a schedule does not keep, if it has made a new one.
+    pub(super) async fn prune(&self, id: RowId) -> Result<(), Refusal> {
+        let row = || self.context.ledger.read(|state| state.agenda().schedules.get(&id).cloned());
+        let Some(Schedule { volume, store: Some(store), unpruned: Some(task), .. }) = row().await? else {
+            return Ok(());
+        };
+        let deleted = async {
+            let backups = self.backups_of(&store, volume).await?;
+            // The rule may have changed while the store was asked.
+            for backup in row().await?.map(|row| expired(&row.rule, &backups)).unwrap_or_default() {
+                self.ask(&store, Question::Delete(backup.clone())).await?;
+                tracing::info!(backup = backup.id, store, "backup expired");
+            }
+            Ok::<_, Refusal>(task)
+        };
+        let deleted = deleted.await;
+        let told = deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
+        self.log(AgendaCommand::Pruned(id, told)).await.and(deleted).map(drop)
+    }
+}
+
+fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
+    format!("{volume}@{}", name_at(unix_ms())).parse().map_err(|_| {
+        Refusal::invalid(format!(
+            "the volume's name leaves no room for that of a snapshot, shorten it: name={volume}"
+        ))
+    })
+}
+
+/// A damaged backup expires like any other, but takes the place of no sound one.
+fn expired<'a>(rule: &Rule, backups: &'a [Listed]) -> Vec<&'a Address> {
+    let scheduled =
+        || backups.iter().filter(|backup| backup.scheduled).map(|backup| (backup.created_ms, backup));
+    let sound = rule.expired(scheduled().filter(|(_, backup)| backup.damaged_objects == 0).collect());
+    let damaged = rule.expired(scheduled().collect()).into_iter().filter(|backup| backup.damaged_objects > 0);
+    damaged.chain(sound).map(|backup| &backup.address).collect()
+}
