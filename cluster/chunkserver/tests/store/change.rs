@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use spline_chunkserver::command::Command;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Seq, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, FenceTag, Seq, VolumeId,
 };
 
-/// Changes stay in four parts, so that they often meet. These lie in two pieces of a raft snapshot.
-const START: u32 = 6 * PART;
+/// Changes stay in four parts, so that they often meet. These lie in two pieces of a raft snapshot, and in two eighths.
+const START: u32 = 30 * PART;
 const BYTES: u32 = 4 * PART;
 
 /// The range of a chunk that is changed.
@@ -24,6 +25,30 @@ pub(crate) fn zeros() -> Bytes {
 
 pub(crate) fn chunk(number: usize) -> ChunkId {
     ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(number as u32) }
+}
+
+/// An entry of the log, and what it must answer.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub(crate) command: Command,
+    pub(crate) payload: Bytes,
+    pub(crate) answer: Result<(), Fault>,
+}
+
+impl From<Command> for Entry {
+    fn from(command: Command) -> Self {
+        Self { command, payload: Bytes::new(), answer: Ok(()) }
+    }
+}
+
+impl From<Change> for Entry {
+    fn from(change: Change) -> Self {
+        Self {
+            command: Command::Chunk(change.command(crate::replica::COPYSET)),
+            payload: change.payload,
+            answer: Ok(()),
+        }
+    }
 }
 
 #[derive(Clone)]

@@ -1,7 +1,8 @@
 //! The committed changes of the model's copyset, and what a replica must have after each.
 
-use crate::change::{Change, chunk, window, zeros};
+use crate::change::{Change, Entry, chunk, window, zeros};
 use crate::replica::{Replica, STALE};
+use crate::volume::Volume;
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -26,14 +27,20 @@ impl State {
 }
 
 pub(crate) struct History {
-    changes: Vec<Change>,
+    changes: Vec<Entry>,
     /// All chunks, by the last applied entry.
     states: Vec<[Rc<State>; CHUNKS]>,
+    /// Likewise the volume that has snapshots.
+    volumes: Vec<Volume>,
 }
 
 impl History {
     pub(crate) fn new() -> Self {
-        Self { changes: Vec::new(), states: vec![std::array::from_fn(|_| State::new(zeros()))] }
+        Self {
+            changes: Vec::new(),
+            volumes: vec![Volume::first()],
+            states: vec![std::array::from_fn(|_| State::new(zeros()))],
+        }
     }
 
     pub(crate) fn last(&self) -> u64 {
@@ -44,7 +51,16 @@ impl History {
         let mut chunks = self.states[self.changes.len()].clone();
         chunks[change.chunk] = State::new(change.after(&chunks[change.chunk].content));
         self.states.push(chunks);
-        self.changes.push(change);
+        self.volumes.push(self.volumes[self.changes.len()].clone());
+        self.changes.push(change.into());
+    }
+
+    /// Commits a random entry for the volume that has snapshots.
+    pub(crate) fn commit_with_eras(&mut self, rng: &mut StdRng) {
+        let mut volume = self.volumes[self.changes.len()].clone();
+        self.states.push(self.states[self.changes.len()].clone());
+        self.changes.push(volume.step(rng));
+        self.volumes.push(volume);
     }
 
     /// Gives a replica the entries that it lacks, up to this one.
@@ -61,6 +77,7 @@ impl History {
     }
 
     pub(crate) fn check_chunks(&self, replica: &Replica) {
+        self.volumes[replica.applied as usize].check(&replica.shared).expect("is as its model");
         let store = &replica.shared.store;
         for id in (0..CHUNKS).map(chunk) {
             self.check(

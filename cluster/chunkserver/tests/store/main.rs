@@ -1,13 +1,15 @@
 //! The store and the log together: power cuts under a real ext4, and a random model of three replicas.
 //!
-//! Tests: [`power_cuts`], [`model`], [`names`], [`takeover`]. They write [`change`]s to a [`server`], which has raft, or
+//! Tests: [`power_cuts`], [`model`], [`names`], [`eras`], [`takeover`]. They write [`change`]s to a [`server`], which has raft, or
 //! to a [`replica`], for which the test plays raft. [`history`] checks the data of a replica, [`audit`] the names of slots.
+//! [`volume`] adds snapshots, rollbacks and a layer to the model and to the power cuts.
 //!
 //! A write on its way down: ext4 → [`device`] (a loop device) → [`fuse`] → [`recording`]. The product has no hooks for this.
 
 mod audit;
 mod change;
 mod device;
+mod eras;
 mod fuse;
 mod history;
 mod model;
@@ -17,6 +19,7 @@ mod recording;
 mod replica;
 mod server;
 mod takeover;
+mod volume;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;

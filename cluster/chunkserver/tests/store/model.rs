@@ -47,11 +47,12 @@ impl Model {
         match rng.random_range(0..16) {
             0..3 => {
                 changes(rng).into_iter().for_each(|change| self.history.commit(change));
+                (0..rng.random_range(0..5)).for_each(|_| self.history.commit_with_eras(rng));
                 self.history.send(replica, self.history.last()).await;
             }
             3 => replica.append(&changes(rng), STALE).await,
             4..9 => {
-                let upto = replica.logged.min(replica.applied + rng.random_range(1..20));
+                let upto = replica.logged.min(replica.applied + rng.random_range(1..35));
                 self.apply(who, upto).await;
             }
             9 => replica.begin_checkpoint(),
@@ -99,13 +100,13 @@ impl Model {
 
     /// Sends a raft snapshot while both replicas go on. Some transfers are interrupted.
     async fn snapshot(&mut self, from: usize, to: usize, rng: &mut StdRng) {
-        let index = self.replicas[from].checkpointed();
+        let (checkpoint, mut source) = self.replicas[from].source();
+        let index = checkpoint.position.map_or(0, |position| position.index);
         // Raft installs no snapshot that the replica has passed.
         let is_wanted = |model: &Self| model.replicas[to].applied < index;
         if !is_wanted(self) {
             return;
         }
-        let (checkpoint, mut source) = self.replicas[from].machine.snapshot_source().expect("a source");
         let mut sink = self.replicas[to].machine.snapshot_sink().expect("a sink");
         for item in sink.begin(source.manifest().await.expect("lists")).await.expect("begins") {
             while rng.random() {
@@ -114,7 +115,11 @@ impl Model {
             if !is_wanted(self) || rng.random_ratio(1, 10) {
                 return;
             }
-            sink.write(item, source.read(item).await.expect("reads")).await.expect("writes");
+            let data = match source.read(item).await {
+                Err(error) if error.to_string().contains("its first snapshot") => return,
+                data => data.expect("reads"),
+            };
+            sink.write(item, data).await.expect("writes");
         }
         sink.finish().await.expect("finishes");
         let replica = &mut self.replicas[to];

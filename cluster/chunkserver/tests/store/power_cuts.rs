@@ -1,15 +1,17 @@
 //! Power cuts: a run is recorded, and the product starts on what a cut may leave at many of its points.
 
-use crate::change::{Change, chunk, window, zeros};
+use crate::change::{Change, Entry, chunk, window, zeros};
 use crate::device::{Device, write_back};
 use crate::model::Model;
 use crate::replica::{COPYSET, Replica};
 use crate::server::{COPYSETS, Server, reboot};
+use crate::volume::Volume;
 use crate::{alone, runtime, seeded, until};
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use spline_chunkserver::command::Command;
 use spline_chunkserver::store::Patience;
 use spline_types::{CopysetId, Fault, Unavailable};
 use std::path::Path;
@@ -43,11 +45,21 @@ impl Drop for Cut {
     }
 }
 
-/// The content of a chunk after a change, and the points at which that was sent and acknowledged.
-struct Version {
-    content: Bytes,
+/// The content of a chunk or a volume after a change, and the points at which that was sent and acknowledged.
+struct Version<T> {
+    content: T,
     sent: usize,
     acknowledged: usize,
+}
+
+/// The chunks without snapshots, and the volume with them.
+type Contents = (Vec<Bytes>, Volume);
+type Versions = (Vec<Vec<Version<Bytes>>>, Vec<Version<Volume>>);
+
+/// The first and the last version that a cut at `point` may leave.
+fn allowed<T>(versions: &[Version<T>], point: usize) -> (usize, usize) {
+    let least = versions.partition_point(|version| version.acknowledged <= point) - 1;
+    (least, versions.partition_point(|version| version.sent <= point) - 1)
 }
 
 /// Each run begins on what a cut of the run before has left, so the power is also cut during recoveries.
@@ -56,7 +68,7 @@ fn a_server_keeps_what_it_has_acknowledged() {
     let (_alone, mut rng) = (alone(), seeded());
     let (device, empty) = Device::new();
     let create = |dir: &Path| runtime().block_on(async { Server::create(dir).await.stop().await });
-    let new = (device.run(empty, create).1.latest, vec![zeros(); CHUNKS]);
+    let new = (device.run(empty, create).1.latest, (vec![zeros(); CHUNKS], Volume::first()));
     let (mut next, mut runs, mut number) = (new.clone(), 0, 0);
     while number < cuts() {
         let (image, contents) = if runs % RUNS_OF_A_DISK == 0 { new.clone() } else { next.clone() };
@@ -88,7 +100,7 @@ fn copyset_of(chunk: usize) -> CopysetId {
 }
 
 /// Changes all chunks at once, while checkpoints are made and the log is purged. Returns the versions of each chunk.
-async fn run(device: &Device, dir: &Path, contents: Vec<Bytes>, rng: &mut StdRng) -> Vec<Vec<Version>> {
+async fn run(device: &Device, dir: &Path, (contents, mut volume): Contents, rng: &mut StdRng) -> Versions {
     let server = Server::boot(dir).await;
     let (ask, mut asked) = mpsc::unbounded_channel();
     let write = async |number, mut content: Bytes, mut rng: StdRng, ask: mpsc::UnboundedSender<_>| {
@@ -98,14 +110,7 @@ async fn run(device: &Device, dir: &Path, contents: Vec<Bytes>, rng: &mut StdRng
             let change = Change::random(number, &mut rng);
             content = change.after(&content);
             let sent = device.now();
-            until("a change to be logged", async || {
-                match server.copyset(id).execute(change.command(id), change.payload.clone()).await {
-                    Ok(_) => true,
-                    Err(Fault::Unavailable(Unavailable::Overloaded | Unavailable::NotLeader)) => false,
-                    Err(fault) => panic!("a change has failed: {fault}"),
-                }
-            })
-            .await;
+            submit(&server, id, Entry { command: Command::Chunk(change.command(id)), ..change.into() }).await;
             versions.push(Version { acknowledged: device.now(), content: content.clone(), sent });
             match rng.random_range(0..10) {
                 0 => ask.send(id).expect("is heard"),
@@ -121,28 +126,50 @@ async fn run(device: &Device, dir: &Path, contents: Vec<Bytes>, rng: &mut StdRng
             .map(|(number, content)| write(number, content, StdRng::from_rng(rng), ask.clone())),
     );
     drop(ask);
+    let with_eras = async {
+        let mut versions = vec![Version { content: volume.clone(), sent: 0, acknowledged: 0 }];
+        for _ in 0..CHANGES {
+            let sent = device.now();
+            submit(&server, COPYSET, volume.step(rng)).await;
+            versions.push(Version { acknowledged: device.now(), content: volume.clone(), sent });
+        }
+        versions
+    };
     let checkpoints = async {
         while let Some(id) = asked.recv().await {
             server.copyset(id).group().checkpoint().await.expect("makes a checkpoint");
         }
     };
-    let (versions, ()) = join(writers, checkpoints).await;
+    let (versions, volumes, ()) = join3(writers, with_eras, checkpoints).await;
     assert!(server.metrics.written_once.get() > 0, "no large write went to slots");
     server.stop().await;
-    versions
+    (versions, volumes)
+}
+
+async fn submit(server: &Server, id: CopysetId, Entry { command, payload, answer }: Entry) {
+    until("a change to be logged", async || {
+        let found = match command {
+            Command::Chunk(command) => server.copyset(id).execute(command, payload.clone()).await.map(drop),
+            order => server.copyset(id).propose(order, payload.clone()).await,
+        };
+        let is_early =
+            matches!(found, Err(Fault::Unavailable(Unavailable::Overloaded | Unavailable::NotLeader)));
+        assert!(is_early || found == answer, "wrong answer: {found:?} to {command:?}");
+        !is_early
+    })
+    .await;
 }
 
 /// Each chunk must have its last acknowledged change, and the one under way whole or not at all. Returns the contents.
-async fn recover(dir: &Path, versions: &[Vec<Version>], point: usize) -> Vec<Bytes> {
+async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Contents {
     let server = Server::boot(dir).await;
     let mut contents = Vec::new();
     for (number, versions) in versions.iter().enumerate() {
         let copyset = server.copyset(copyset_of(number));
         let found = copyset.shared().store.read(chunk(number), window(), Patience::Blocking);
         let found = Bytes::from(found.expect("a chunk reads"));
-        let least = versions.partition_point(|version| version.acknowledged <= point) - 1;
-        let most = versions.partition_point(|version| version.sent <= point) - 1;
-        let is_found = |version: &Version| version.content == found;
+        let (least, most) = allowed(versions, point);
+        let is_found = |version: &Version<Bytes>| version.content == found;
         assert!(
             versions[least..=most].iter().any(is_found),
             "wrong data: chunk={number} version={:?} allowed={least}..={most}",
@@ -150,8 +177,13 @@ async fn recover(dir: &Path, versions: &[Vec<Version>], point: usize) -> Vec<Byt
         );
         contents.push(found);
     }
+    let (least, most) = allowed(volumes, point);
+    let check =
+        |number: usize| volumes[number].content.check(server.copyset(COPYSET).shared()).map(|()| number);
+    let found =
+        check(least).or_else(|why| check(most).map_err(|other| other.context(why))).expect("is as its model");
     server.stop().await;
-    contents
+    (contents, volumes[found].content.clone())
 }
 
 /// A lone server never truncates its log and gets no raft snapshot. The first replica of the model does both.

@@ -1,19 +1,19 @@
 //! A real log, store and state machine without raft. The test decides what is logged, applied, truncated and purged.
 
 use crate::audit::Audit;
-use crate::change::{Change, chunk, window};
+use crate::change::{Entry, chunk, window};
 use crate::server::{open_disk, short_log};
 use crate::until;
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::annex::LargeWrites;
-use spline_chunkserver::command::{Command, decode_answer};
+use spline_chunkserver::command::encode_answer;
 use spline_chunkserver::state_machine::incoming::Arriving;
 use spline_chunkserver::state_machine::meta::Meta;
 use spline_chunkserver::state_machine::{CopysetMachine, Found, Shared};
 use spline_chunkserver::store::{Chunk, Patience, Slabs, StoreError};
 use spline_raft::wal::{Wal, WalDone, WalEntry};
-use spline_raft::{Checkpoint, CheckpointJob, GroupId, LogPosition, StateMachine, WalConfig};
+use spline_raft::{Checkpoint, CheckpointJob, GroupId, LogPosition, SnapshotSource, StateMachine, WalConfig};
 use spline_types::{CopysetId, Level};
 use std::io;
 use std::path::Path;
@@ -101,20 +101,21 @@ impl Replica {
     }
 
     /// Logs committed changes, in place of stale ones.
-    pub(crate) async fn log(&mut self, changes: &[Change]) {
+    pub(crate) async fn log(&mut self, changes: &[impl Into<Entry> + Clone]) {
         self.truncate();
         self.append(changes, b"").await;
         self.logged += changes.len() as u64;
     }
 
-    pub(crate) async fn append(&self, changes: &[Change], header: &'static [u8]) {
+    /// Without a `header`, an entry has its expected answer there.
+    pub(crate) async fn append<E: Into<Entry> + Clone>(&self, changes: &[E], header: &'static [u8]) {
         if changes.is_empty() {
             return;
         }
-        let entry = |(index, change): (u64, &Change)| {
-            let command =
-                Command::Chunk(change.command(COPYSET)).encode(change.payload.clone(), Level::FIRST);
-            WalEntry { index, header: header.into(), command }
+        let entry = |(index, change): (u64, &E)| {
+            let Entry { command, payload, answer } = change.clone().into();
+            let header = if header.is_empty() { encode_answer(answer) } else { header.into() };
+            WalEntry { index, header, command: command.encode(payload, Level::FIRST) }
         };
         let (done, outcome) = WalDone::oneshot();
         self.wal.append(GROUP, (self.last() + 1..).zip(changes).map(entry).collect(), done);
@@ -135,11 +136,19 @@ impl Replica {
     pub(crate) async fn apply(&mut self, upto: u64) {
         let entries = self.wal.read(GROUP, self.applied + 1..upto + 1, u64::MAX).expect("the log reads");
         assert_eq!(entries.len() as u64, upto - self.applied, "the log lacks entries");
+        let answers: Vec<_> = entries.iter().map(|entry| entry.header.clone()).collect();
         let batch = entries.into_iter().map(|entry| (position(entry.index), entry.command)).collect();
-        for answer in self.machine.apply(batch).await.expect("applies") {
-            assert_eq!(decode_answer(&answer), Ok(()));
-        }
+        assert_eq!(self.machine.apply(batch).await.expect("applies"), answers);
         self.applied = upto;
+    }
+
+    /// Begins to send a raft snapshot, as raft does.
+    pub(crate) fn source(&self) -> (Checkpoint, Box<dyn SnapshotSource>) {
+        let applied = position(self.applied);
+        match self.machine.exact_source(applied) {
+            Some(source) => (Checkpoint { position: Some(applied), membership: Bytes::new() }, source),
+            None => self.machine.snapshot_source().expect("a source"),
+        }
     }
 
     /// Begins a checkpoint, unless one has begun.

@@ -51,6 +51,7 @@ pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
 pub(crate) struct Server {
     copysets: Copysets,
     annex: Arc<Watched>,
+    pub(crate) state: Arc<ServerState>,
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -81,14 +82,15 @@ impl Server {
             Arc::new(Watched { real: LargeWrites::new(&disk.slabs, &metrics), named: Mutex::default() });
         host.attach(annex.clone()).expect("attaches");
         let state = Arc::new(ServerState::new(host.clone(), Identity::default()));
-        let copysets = Copysets::new(host, disk, state, Arc::clone(&metrics), dir.join("copysets"), ID);
+        let copysets =
+            Copysets::new(host, disk, Arc::clone(&state), Arc::clone(&metrics), dir.join("copysets"), ID);
         copysets.claim_slots().expect("claims");
         // Also entries that are not applied again: a follower may still need them.
         for bulk in annex.named() {
             bulk.read().expect("the log names only data that is there");
         }
         copysets.start_found().await.expect("starts");
-        Self { copysets, annex, metrics }
+        Self { copysets, annex, state, metrics }
     }
 
     /// Waits until the copysets would answer reads.

@@ -1,0 +1,163 @@
+//! Snapshots and clones as a client sees them on one server: seals, refusals, damage, and space.
+
+use crate::change::{Change, chunk};
+use crate::replica::COPYSET;
+use crate::server::Server;
+use crate::{alone, runtime, until};
+use bytes::Bytes;
+use spline_chunkserver::copyset::{Copyset, Outcome};
+use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
+use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, Epoch, Era, Fault, Invalid, View};
+use spline_wire::layered::decode_changes;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+const GONE: Fault = Fault::Invalid(Invalid::Gone);
+
+fn with_a_server(test: impl AsyncFnOnce(&Server, &Copyset)) {
+    let (_alone, dir) = (alone(), tempfile::tempdir_in("/dev/shm").expect("tempdir"));
+    runtime().block_on(async {
+        let server = Server::create(dir.path()).await;
+        test(&server, &server.copyset(COPYSET)).await;
+        server.stop().await;
+    });
+}
+
+fn era(era: u64) -> View {
+    View { era: Era::new(era), ..View::PLAIN }
+}
+
+fn snapshot(number: u64) -> View {
+    View { snapshot: true, ..era(number) }
+}
+
+/// A command for one block.
+fn command(op: ChunkOp, view: View, at: u32) -> ChunkCommand {
+    ChunkCommand { op, view, ..Change::write(at, BLOCK, 0).command(COPYSET) }
+}
+
+async fn write(copyset: &Copyset, view: View, at: u32, byte: u8) -> Result<(), Fault> {
+    copyset.execute(command(ChunkOp::Write, view, at), vec![byte; BLOCK as usize].into()).await.map(drop)
+}
+
+async fn ask(copyset: &Copyset, command: ChunkCommand, payload: &[u8]) -> Result<Bytes, Fault> {
+    match copyset.execute(command, Bytes::copy_from_slice(payload)).await? {
+        Outcome::Data(data) => Ok(data),
+        other => panic!("not data: {other:?}"),
+    }
+}
+
+async fn read(copyset: &Copyset, view: View, at: u32) -> Result<u8, Fault> {
+    Ok(ask(copyset, command(ChunkOp::Read, view, at), &[]).await?[0])
+}
+
+/// The changed and the filled eighths of the only chunk.
+async fn changes(copyset: &Copyset, of: u64, base: u64) -> Result<(u8, u8), Fault> {
+    let answer = ask(copyset, command(ChunkOp::Changes, snapshot(of), 0), &base.to_le_bytes()).await?;
+    let chunk = decode_changes(&answer).expect("decodes")[0];
+    Ok((chunk.changed, chunk.filled))
+}
+
+#[test]
+fn no_late_write_gets_into_a_snapshot_that_was_read_or_compared() {
+    with_a_server(async |server, copyset| {
+        write(copyset, era(1), 0, 1).await.expect("writes");
+        assert_eq!(read(copyset, snapshot(1), 0).await, Ok(1));
+        write(copyset, era(1), 0, 2).await.expect("writes");
+        assert_eq!(read(copyset, snapshot(1), 0).await, Ok(1));
+        assert_eq!(changes(copyset, 2, 1).await, Ok((0b01, 0b01)));
+        write(copyset, era(2), 2 * PART, 3).await.expect("writes");
+        assert_eq!(changes(copyset, 3, 2).await, Ok((0b10, 0b11)));
+        assert_eq!(server.metrics.seals.get(), 3);
+        copyset
+            .roll_back(chunk(0).volume, Era::new(2), Epoch::new(2), Era::new(4))
+            .await
+            .expect("rolls back");
+        assert_eq!(changes(copyset, 4, 3).await, Ok((0b10, 0b01)));
+        assert_eq!(write(copyset, era(3), 0, 4).await, Err(Fault::Fenced));
+    });
+}
+
+#[test]
+fn space_comes_back_in_an_idle_copyset_and_the_snapshot_is_gone() {
+    with_a_server(async |_, copyset| {
+        let (store, volume, part) = (&copyset.shared().store, chunk(0).volume, u64::from(PART));
+        for (number, at, parts) in [(1, 0, 1), (1, PART, 2), (2, 0, 3), (2, BLOCK, 3), (2, PART, 4)] {
+            write(copyset, era(number), at, 1).await.expect("writes");
+            assert_eq!(store.usage(), [(volume, parts * part)]);
+        }
+        copyset.log_living(volume, Era::new(2), &[]).await.expect("is logged");
+        until("free slots", async || store.disk().slabs.usage().used == 2 * part).await;
+        assert_eq!(read(copyset, snapshot(1), 0).await, Err(GONE));
+        assert_eq!(changes(copyset, 1, 0).await, Err(GONE));
+        assert_eq!(copyset.roll_back(volume, Era::FIRST, Epoch::new(2), Era::new(3)).await, Err(GONE));
+        copyset
+            .propose(spline_chunkserver::command::Command::DeleteVolume(volume), Bytes::new())
+            .await
+            .expect("deletes");
+        assert_eq!(read(copyset, snapshot(2), 0).await, Err(GONE));
+    });
+}
+
+#[test]
+fn a_full_disk_refuses_only_what_needs_a_copy() {
+    with_a_server(async |server, copyset| {
+        for (number, at) in [(1, 0), (1, PART), (1, 2 * PART), (2, 0)] {
+            write(copyset, era(number), at, 1).await.expect("writes");
+        }
+        server.state.full.store(Arc::new([ChunkserverId::new(1)].into()));
+        assert_eq!(write(copyset, era(2), 0, 2).await, Ok(()));
+        assert_eq!(write(copyset, era(2), PART, 2).await, Err(Fault::NoSpace));
+        assert_eq!(write(copyset, era(3), 0, 2).await, Err(Fault::NoSpace));
+        assert_eq!(
+            copyset.execute(command(ChunkOp::Discard, era(2), 2 * PART), Bytes::new()).await,
+            Ok(Outcome::Done)
+        );
+        copyset.log_living(chunk(0).volume, Era::new(2), &[]).await.expect("is logged");
+        assert_eq!(write(copyset, era(2), PART, 2).await, Ok(()));
+    });
+}
+
+#[test]
+fn requests_that_lack_a_layer_or_do_not_fit_are_refused() {
+    with_a_server(async |_, copyset| {
+        write(copyset, View { layered: true, ..era(1) }, 0, 1).await.expect("writes");
+        assert_eq!(read(copyset, era(1), 0).await, Ok(1));
+        let (uncovered, unfit) = (Fault::Invalid(Invalid::Uncovered), Fault::Invalid(Invalid::Flags));
+        for (op, view, at, fault) in [
+            (ChunkOp::Read, era(1), BLOCK, uncovered),
+            (ChunkOp::Status, era(1), BLOCK, uncovered),
+            (ChunkOp::WriteZeroes, era(1), 512, uncovered),
+            (ChunkOp::Fill, era(1), 512, unfit),
+            (ChunkOp::Discard, snapshot(1), 0, unfit),
+            (ChunkOp::Changes, snapshot(1), 0, unfit),
+            (ChunkOp::Read, snapshot(u64::MAX - 1), 0, unfit),
+        ] {
+            assert_eq!(ask(copyset, command(op, view, at), &[]).await, Err(fault), "{op:?}");
+        }
+        assert_eq!(changes(copyset, 1, 2).await, Err(unfit));
+    });
+}
+
+#[test]
+fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_mended() {
+    with_a_server(async |_, copyset| {
+        let store = &copyset.shared().store;
+        write(copyset, era(1), 0, 1).await.expect("writes");
+        let (part, slot) = store.get(chunk(0)).expect("exists").map().slots().next().expect("has one");
+        let slab = store.disk().slabs.find(slot).expect("is there");
+        slab.open_again().expect("opens").write_all_at(&[9], slab.data_at(slot)).expect("flips");
+        write(copyset, era(2), PART, 2).await.expect("shares the slot");
+        write(copyset, era(3), BLOCK, 3).await.expect("copies the slot");
+        let (block, maps) = (part as u32 * PART / BLOCK, store.keys());
+        let is_damaged =
+            |id: &_| !store.get(*id).expect("exists").verify(block..block + 2).expect("reads").is_empty();
+        for (mended, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
+            assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), damaged);
+            assert!(store.mend(mended, block, &[1; BLOCK as usize]).expect("mends"));
+        }
+        for view in [snapshot(1), snapshot(2), era(3)] {
+            assert_eq!(read(copyset, view, 0).await, Ok(1));
+        }
+    });
+}
