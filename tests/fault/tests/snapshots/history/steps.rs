@@ -26,6 +26,8 @@ pub(super) enum Step {
     KillChunkserver,
     ReplaceDisk,
     LateWrite,
+    /// A snapshot is deleted, so that its list reaches the copysets amid newer cuts.
+    Delete,
     Rollback,
     /// A volume is deleted, and a clone of any snapshot takes its place.
     Clone,
@@ -38,7 +40,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::UpgradeGateway,
         Self::KillGateway,
         Self::TakeOver,
@@ -46,6 +48,7 @@ impl Step {
         Self::KillChunkserver,
         Self::ReplaceDisk,
         Self::LateWrite,
+        Self::Delete,
         Self::Rollback,
         Self::Clone,
         Self::Flatten,
@@ -84,6 +87,11 @@ impl Stage {
                 let volume = self.name("late");
                 self.cut_beside(|stage| late::stays_out(&stage.cluster, &stage.gateways[1], &volume))?;
                 self.remove(&volume)
+            }
+            Step::Delete => {
+                let kept = self.snapshot_of(disk)?;
+                self.snapshots.retain(|other| other.name != kept.name);
+                self.cut_beside(|stage| stage.spline(&["snapshot", "rm", &kept.name, "--yes"]).map(drop))
             }
             Step::Rollback => {
                 let kept = self.snapshot_of(disk)?;
