@@ -10,7 +10,8 @@
 //! From 849f11a on, volumes have large writes, small writes into them, and discards. In the killed directories, the last of these to the
 //! volume `large` are in no checkpoint: only the logs name their slots.
 //!
-//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0. 3d88c48 has level 2.
+//! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0.
+//! 3d88c48 has level 2.
 //!
 //! The chunkservers of an archive used loopback addresses that nothing else uses, because later builds connect to them at first.
 
