@@ -32,15 +32,17 @@ struct Work {
 
 /// Runs at most `tasks` tasks at once, until `stop`.
 pub(crate) async fn run(shared: Arc<Shared>, tasks: u32, stop: CancellationToken) {
-    stop.run_until_cancelled(serve(&shared, tasks)).await;
-    let leave = shared.mds.poll(pb::PollWorkRequest { leaving: true, ..Default::default() });
+    let mut work = Work::default();
+    stop.run_until_cancelled(serve(&shared, &mut work, tasks)).await;
+    let leave = shared.mds.poll(pb::PollWorkRequest { leaving: true, ..work.report(0) });
+    drop(work);
     if !matches!(tokio::time::timeout(LEAVE_LIMIT, leave).await, Ok(Ok(_))) {
         tracing::info!("the metadata server was not told of the stop, it will notice it");
     }
 }
 
-async fn serve(shared: &Arc<Shared>, tasks: u32) {
-    let (mut work, mut trouble) = (Work::default(), None);
+async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
+    let mut trouble = None;
     loop {
         let report = work.report(tasks);
         shared.metrics.running.set(report.running.len() as i64);
