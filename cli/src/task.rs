@@ -194,7 +194,8 @@ impl Waiting {
 
 fn tell_trouble(task: &Task, output: Output) {
     if task.ended_unix_ms == 0 && !task.error.is_empty() {
-        output.warn(&format!("task {} is held up: {}", task.id, task.error));
+        let how = if task.state == "waiting" { "waits" } else { "was begun again" };
+        output.warn(&format!("task {} {how}: {}", task.id, task.error));
     }
 }
 

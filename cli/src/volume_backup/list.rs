@@ -19,7 +19,8 @@ pub struct Wanted {
     #[arg(long)]
     store: Option<String>,
     /// Only those of the cluster whose id begins like this
-    #[arg(long, value_name = "ID")]
+    // An empty one, from a script's variable, would match all.
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     cluster: Option<String>,
     /// Only the newest one of each volume that is neither deleted nor known to be damaged
     #[arg(long)]
