@@ -1,4 +1,8 @@
 //! Snapshots, clones and backups, with real processes. One file for each aspect.
 
+mod backups;
 mod history;
+mod lost_cluster;
+mod site;
 mod stage;
+mod tasks;
