@@ -180,3 +180,6 @@ fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
         false => Err(Refusal::no_space(format!("the cluster has too many {what}: limit={limit}"))),
     }
 }
+
+#[cfg(test)]
+mod tests;

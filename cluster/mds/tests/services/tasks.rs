@@ -1,0 +1,301 @@
+//! Tasks, backups and restores. The tests play the workers, and with them the store.
+
+use super::{GIB, LIMIT, config, leads};
+use pb::backups_client::BackupsClient;
+use pb::store_question::Question;
+use pb::tasks_client::TasksClient;
+use pb::workers_client::WorkersClient;
+use spline_mds::Config;
+use spline_rpc::mds as pb;
+use spline_types::{CopysetId, Level};
+use std::path::Path;
+use std::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+struct Lab {
+    base: super::Lab,
+    channel: Channel,
+}
+
+fn store(name: &str, url: &str) -> pb::BackupStore {
+    pb::BackupStore { name: name.into(), url: url.into(), ..Default::default() }
+}
+
+fn report(id: u64, running: &[pb::TaskAttempt], room: u32) -> pb::PollWorkRequest {
+    let (address, newest_level) = (format!("127.0.0.1:{id}"), Level::newest().get());
+    let worker = Some(pb::Worker { id, address, version: String::new(), newest_level });
+    pb::PollWorkRequest { worker, running: running.to_vec(), room, ..Default::default() }
+}
+
+fn backup(era: u64) -> pb::VolumeBackup {
+    let (id, cluster) = (format!("{era:016x}"), "other".into());
+    pb::VolumeBackup {
+        id,
+        cluster,
+        volume_id: 1,
+        era,
+        size_bytes: 2 * GIB,
+        block_size: 4096,
+        ..Default::default()
+    }
+}
+
+fn listing(backups: &[pb::VolumeBackup]) -> pb::StoreAnswer {
+    pb::StoreAnswer { backups: backups.to_vec(), segments: vec![1], ..Default::default() }
+}
+
+fn failure() -> pb::StoreAnswer {
+    let failure =
+        pb::WorkFailure { message: "the store is away".into(), transient: true, ..Default::default() };
+    pb::StoreAnswer { failure: Some(failure), ..Default::default() }
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &str) {
+    let status = result.unwrap_err();
+    assert!(status.code() == code && status.message().contains(words), "{status}");
+}
+
+impl Lab {
+    async fn start(dir: &Path) -> Self {
+        let mut base = super::Lab::start(Config { replicas: 1, copysets: 1, ..config(dir) }).await;
+        let channel = Channel::from_shared(format!("http://{}", base.mds.address())).unwrap().connect_lazy();
+        let heartbeat = pb::HeartbeatRequest {
+            chunkserver_id: 1,
+            address: "127.0.0.1:7001".into(),
+            newest_level: Level::newest().get(),
+            capacity_bytes: 100 * GIB,
+            copysets: vec![leads(1, 1, &[1])],
+            ..Default::default()
+        };
+        if base.get("a").await.is_err() {
+            base.register("disk", 7001, "z").await;
+        }
+        base.cluster.heartbeat(heartbeat).await.unwrap();
+        Self { base, channel }
+    }
+
+    /// A cluster at the newest level, with volume `a` and store `s`.
+    async fn new(dir: &Path) -> Self {
+        let mut lab = Self::start(dir).await;
+        lab.base.create("a", GIB).await.unwrap();
+        let mut backups = lab.backups();
+        refused(
+            backups.add_store(store("s", "/s")).await,
+            Code::FailedPrecondition,
+            "spline cluster upgrade",
+        );
+        lab.base.cluster.upgrade(pb::UpgradeClusterRequest::default()).await.unwrap();
+        lab.answering(backups.add_store(store("s", "/s")), [listing(&[])]).await.unwrap();
+        lab
+    }
+
+    async fn restart(self, dir: &Path) -> Self {
+        self.base.mds.shutdown().await;
+        Self::start(dir).await
+    }
+
+    fn backups(&self) -> BackupsClient<Channel> {
+        BackupsClient::new(self.channel.clone())
+    }
+
+    fn workers(&self) -> WorkersClient<Channel> {
+        WorkersClient::new(self.channel.clone())
+    }
+
+    async fn poll_until<T>(
+        &self,
+        report: pb::PollWorkRequest,
+        pick: impl Fn(&mut pb::PollWorkReply) -> Option<T>,
+    ) -> T {
+        let end = Instant::now() + LIMIT;
+        loop {
+            assert!(Instant::now() < end, "nothing has come");
+            if let Some(found) = pick(self.workers().poll(report.clone()).await.unwrap().get_mut()) {
+                return found;
+            }
+        }
+    }
+
+    async fn take(&self, worker: u64) -> (pb::TaskAttempt, pb::task_order::Work) {
+        let order = self.poll_until(report(worker, &[], 1), |reply| reply.orders.pop()).await;
+        let progress = Some(pb::TaskProgress { done_bytes: worker, ..Default::default() });
+        (pb::TaskAttempt { task: order.task, attempt: order.attempt, progress }, order.work.unwrap())
+    }
+
+    async fn task(&self, id: u64) -> pb::Task {
+        TasksClient::new(self.channel.clone()).get(pb::TaskRequest { id }).await.unwrap().into_inner()
+    }
+
+    /// Reports success, and returns the task's state.
+    async fn finish(&self, attempt: pb::TaskAttempt) -> String {
+        self.workers()
+            .finish(pb::FinishTaskRequest { attempt: Some(attempt), ..Default::default() })
+            .await
+            .unwrap();
+        self.task(attempt.task).await.state
+    }
+
+    /// Answers the next question, and returns it.
+    async fn answer(&self, answer: pb::StoreAnswer) -> Question {
+        let asked = self.poll_until(report(1, &[], 0), |reply| reply.questions.pop()).await;
+        self.workers().answer(pb::StoreAnswer { question: asked.id, ..answer }).await.unwrap();
+        asked.question.unwrap()
+    }
+
+    async fn answering<T>(
+        &self,
+        call: impl Future<Output = T>,
+        answers: impl IntoIterator<Item = pb::StoreAnswer>,
+    ) -> T {
+        let answer_all = async {
+            for answer in answers {
+                self.answer(answer).await;
+            }
+        };
+        tokio::join!(call, answer_all).0
+    }
+
+    async fn back_up(&self, name: &str) -> pb::CreateBackupReply {
+        let request = pb::CreateBackupRequest { source: "a".into(), name: name.into(), ..Default::default() };
+        self.backups().create(request).await.unwrap().into_inner()
+    }
+
+    async fn restore(&self, volume: &str, lazy: bool) -> Result<pb::RestoreBackupReply, Status> {
+        let request =
+            pb::RestoreBackupRequest { id: backup(1).id, volume: volume.into(), lazy, ..Default::default() };
+        Ok(self.backups().restore(request).await?.into_inner())
+    }
+}
+
+#[tokio::test]
+async fn of_two_workers_on_one_task_only_the_later_can_end_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    lab.back_up("").await;
+    let ((silent, work), (next, same)) = (lab.take(1).await, lab.take(2).await);
+    assert_eq!((next.task, next.attempt, same), (silent.task, 2, work));
+    assert_eq!(lab.finish(silent).await, "running");
+    let stop = lab.poll_until(report(2, &[next, silent], 1), |reply| Some(reply.stop.clone())).await;
+    assert_eq!(stop, [pb::TaskAttempt { progress: None, ..silent }]);
+    assert_eq!(lab.task(next.task).await.progress, next.progress);
+    lab.workers().poll(pb::PollWorkRequest { leaving: true, ..report(2, &[next], 0) }).await.unwrap();
+    assert_eq!(lab.finish(next).await, "waiting");
+    let (last, _) = lab.take(1).await;
+    let lab = lab.restart(dir.path()).await;
+    assert_eq!([lab.finish(last).await, lab.finish(last).await], ["done", "done"]);
+}
+
+#[tokio::test]
+async fn a_named_backup_is_made_once_and_a_cancelled_one_is_deleted_also_by_the_next_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let stored = [listing(&[pb::VolumeBackup { name: "old".into(), ..backup(1) }])];
+    let old = lab.answering(lab.back_up("old"), stored.clone()).await;
+    assert_eq!((old.id, old.existed, old.task), (backup(1).id, true, None));
+    let (new, again) = (lab.answering(lab.back_up("new"), stored).await, lab.back_up("new").await);
+    assert!(!new.existed && again.existed && new.id == again.id);
+    let (attempt, _) = lab.take(1).await;
+    let delete = pb::DeleteBackupRequest { id: new.id.clone(), ..Default::default() };
+    refused(lab.backups().delete(delete).await, Code::FailedPrecondition, "still being made");
+    let written = [listing(&[pb::VolumeBackup { id: new.id.clone(), ..backup(2) }])];
+    let listed = lab.answering(lab.backups().list(pb::ListBackupsRequest::default()), written).await;
+    assert_eq!(listed.unwrap().into_inner().backups, [], "it may still be cancelled");
+    TasksClient::new(lab.channel.clone()).cancel(pb::TaskRequest { id: attempt.task }).await.unwrap();
+    assert_eq!(lab.finish(attempt).await, "cancelled");
+    let asked = lab.answer(failure()).await;
+    assert!(matches!(&asked, Question::Delete(backup) if backup.id == new.id));
+    assert_eq!(lab.restart(dir.path()).await.answer(listing(&[])).await, asked);
+}
+
+#[tokio::test]
+async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut lab = Lab::new(dir.path()).await;
+    let found = || listing(&[backup(1)]);
+    refused(lab.restore("a", true).await, Code::AlreadyExists, "another name");
+    refused(lab.answering(lab.restore("r", true), [listing(&[])]).await, Code::NotFound, "no such backup");
+    refused(
+        lab.answering(lab.restore("r", true), [found(), failure()]).await,
+        Code::FailedPrecondition,
+        "away",
+    );
+    let Question::Unpin(failed) = lab.answer(found()).await else { panic!("the pin may have been written") };
+    let lazy = lab.answering(lab.restore("r", true), [found(), found()]).await.unwrap();
+    assert_eq!((lazy.existed, lazy.task, lazy.volume.unwrap().block_size), (false, None, 4096));
+    let open = pb::OpenSessionRequest {
+        volume: "r".into(),
+        gateway: "g".into(),
+        newest_level: Level::newest().get(),
+        ..Default::default()
+    };
+    let layer = lab.base.sessions.open(open).await.unwrap().into_inner().layers.remove(0);
+    let copysets = vec![CopysetId::WORKERS.get()];
+    assert_eq!(layer.segments, [pb::Segment { index: 1, copysets: copysets.clone() }]);
+    let routes = lab.base.cluster.routes(pb::RoutesRequest { copysets }).await.unwrap().into_inner();
+    assert!(
+        routes
+            .chunkservers
+            .iter()
+            .any(|at| routes.routes[0].members == [at.id] && at.address == "127.0.0.1:1")
+    );
+    let find = pb::FindLayerRequest { volume_id: layer.volume_id };
+    assert_eq!(lab.workers().find_layer(find).await.unwrap().into_inner().backup.unwrap().cluster, "other");
+    let remove = pb::RemoveStoreRequest { name: "s".into() };
+    refused(lab.backups().remove_store(remove).await, Code::FailedPrecondition, "restored volume r");
+
+    assert!(lab.restore("r", false).await.unwrap().existed);
+    lab.finish(lab.take(1).await.0).await;
+    assert!(matches!(lab.answer(found()).await, Question::Unpin(pin) if pin.user != failed.user));
+    refused(lab.workers().find_layer(find).await, Code::NotFound, "no volume reads");
+    assert_eq!(lab.restore("r", false).await.unwrap().task, None);
+}
+
+#[tokio::test]
+async fn a_store_is_added_after_its_test_and_under_one_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let add = async |name, url| {
+        lab.backups().add_store(store(name, url)).await.map(|reply| reply.get_ref().existed)
+    };
+    assert!(add("s", "/s/").await.unwrap());
+    refused(add("s", "/t").await, Code::AlreadyExists, "url=/s");
+    refused(add("t", "/s").await, Code::AlreadyExists, "name=s");
+    refused(add("t t", "/t").await, Code::InvalidArgument, "letters");
+    refused(lab.answering(add("t", "/t"), [failure()]).await, Code::FailedPrecondition, "away");
+    assert!(!lab.answering(add("t", "/t"), [listing(&[])]).await.unwrap());
+    refused(lab.backups().sweep(pb::SweepStoreRequest::default()).await, Code::InvalidArgument, "stores=s,t");
+    for existed in [true, false] {
+        let removed = lab.backups().remove_store(pb::RemoveStoreRequest { name: "t".into() }).await;
+        assert_eq!(removed.unwrap().get_ref().existed, existed);
+    }
+    lab.workers().poll(pb::PollWorkRequest { leaving: true, ..report(1, &[], 0) }).await.unwrap();
+    refused(add("t", "/t").await, Code::FailedPrecondition, "start spline-worker");
+    assert!(lab.back_up("").await.task.unwrap().error.contains("start spline-worker"));
+}
+
+#[tokio::test]
+async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let mut schedules = pb::schedules_client::SchedulesClient::new(lab.channel.clone());
+    let rule = |rule: &str| pb::SetScheduleRequest {
+        volume: "a".into(),
+        backups: true,
+        store: String::new(),
+        rule: rule.into(),
+    };
+    refused(schedules.set(rule("every 1s keep 500")).await, Code::InvalidArgument, "limit=499");
+    schedules.set(rule("every 1s keep 2")).await.unwrap();
+    lab.finish(lab.take(1).await.0).await;
+    let made = |era, damaged_objects| pb::VolumeBackup { scheduled: true, damaged_objects, ..backup(era) };
+    lab.answer(listing(&[backup(1), made(2, 1), made(3, 0), made(4, 0), made(5, 1), made(6, 0)])).await;
+    for era in [2, 3] {
+        assert!(
+            matches!(lab.answer(listing(&[])).await, Question::Delete(gone) if gone.id == backup(era).id)
+        );
+    }
+    lab.finish(lab.take(2).await.0).await;
+    assert!(matches!(lab.answer(listing(&[])).await, Question::List(_)), "nothing else was deleted");
+}

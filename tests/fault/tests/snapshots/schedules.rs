@@ -1,0 +1,65 @@
+//! Schedules make snapshots and backups, and delete their old ones, also after the metadata server was killed.
+
+use crate::stage::{content, start, write};
+use anyhow::{Context, ensure};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::wait_until;
+use std::collections::BTreeSet;
+
+#[test]
+fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
+    let mut cluster = start()?;
+    let mut worker = cluster.start_worker("")?;
+    cluster.add_store("s")?;
+    cluster.create_volume("v", "1M")?;
+    cluster.spline(&["snapshot", "create", "v@mine"])?;
+    cluster.spline(&["backup", "create", "v@mine"])?;
+    let data = vec![7; 1 << 20];
+    write(&cluster, "v", 0, &data)?;
+    let kinds = ["snapshot", "backup"];
+    for kind in kinds {
+        cluster.spline(&[kind, "schedule", "v", "every", "1s", "keep", "2"])?;
+    }
+    cluster.mds.kill9()?;
+    cluster.mds.start()?;
+
+    let list = |kind, what| cluster.spline(&[kind, what, "v"])?.as_array().cloned().context("no list");
+    let mut seen = [BTreeSet::new(), BTreeSet::new()];
+    wait_until("one of each kind to expire", RECOVERY_LIMIT, || {
+        let mut have_expired = true;
+        for (kind, seen) in kinds.iter().zip(&mut seen) {
+            let eras: BTreeSet<_> = list(*kind, "ls")?.iter().map(|made| made["era"].as_u64()).collect();
+            seen.extend(eras.iter().copied());
+            have_expired &= seen.len() > eras.len();
+        }
+        Ok(have_expired.then_some(()))
+    })?;
+    // Nothing more is made, so that what is left can be counted.
+    for kind in kinds {
+        cluster.spline(&[kind, "schedule", "v", "every 366d keep 2"])?;
+    }
+    let mut newest = Vec::new();
+    for (kind, seen) in kinds.iter().zip(&seen) {
+        let mut left = wait_until("three to be left", RECOVERY_LIMIT, || {
+            Ok(Some(list(*kind, "ls")?).filter(|left| left.len() == 3))
+        })?;
+        ensure!(left[0]["name"] == "mine" && Some(&left[2]["era"].as_u64()) >= seen.last(), "{left:?}");
+        newest.extend(left.pop());
+    }
+    ensure!(content(&cluster, &format!("v@{}", newest[0]["name"].as_str().context("no name")?))? == data);
+    cluster.spline(&["backup", "sweep"])?;
+    cluster.spline(&["backup", "restore", newest[1]["id"].as_str().context("no id")?, "r", "--lazy"])?;
+    ensure!(content(&cluster, "r")? == data, "the backup that first held the data has expired");
+
+    worker.terminate(RECOVERY_LIMIT)?;
+    wait_until("the status to miss the worker", RECOVERY_LIMIT, || {
+        let warnings = cluster.spline(&["cluster", "status"])?["warnings"].to_string();
+        Ok((warnings.contains("no_worker") && warnings.contains("backup_unserved")).then_some(()))
+    })?;
+    for kind in kinds {
+        ensure!(list(kind, "schedule")?[0]["rule"] == "every 366d at 00:00 keep 2 last");
+        cluster.spline(&[kind, "schedule", "v", "off"])?;
+        ensure!(list(kind, "schedule")?.is_empty());
+    }
+    Ok(())
+}
