@@ -357,3 +357,59 @@ tests:
       - expr: count(ALERTS{alertname="SplineDiskSlow",alertstate="firing"})
         eval_time: 15m
         exp_samples: [{labels: "{}", value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="backup_unserved"}', values: 0 1x30}
+    alert_rule_test:
+      - {alertname: SplineBackupUnserved, eval_time: 1m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineBackupUnserved
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a, kind: backup_unserved}
+            exp_annotations:
+              summary: "Restored volumes read from their backups, and no worker runs"
+              runbook: monitoring.md#splinebackupunserved
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="backup_damaged"}', values: 0 1x30}
+    alert_rule_test:
+      - {alertname: SplineBackupDamaged, eval_time: 0m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineBackupDamaged
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a, kind: backup_damaged}
+            exp_annotations:
+              summary: "Backups may not restore: backup_damaged"
+              runbook: monitoring.md#splinebackupdamaged
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="task_failed"}', values: 0 1x30}
+    alert_rule_test:
+      - {alertname: SplineTasksFail, eval_time: 10m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineTasksFail
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, kind: task_failed}
+            exp_annotations:
+              summary: "Snapshots, backups or flattens are not made: task_failed"
+              runbook: monitoring.md#splinetasksfail
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_mds_schedule_delay_seconds{cluster="a"}', values: 3600+60x30}
+    alert_rule_test:
+      - {alertname: SplineScheduleLate, eval_time: 0m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineScheduleLate
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations:
+              summary: "A schedule has been due for more than an hour"
+              runbook: monitoring.md#splineschedulelate

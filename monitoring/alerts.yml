@@ -149,6 +149,7 @@ groups:
         expr: |
           max by (cluster, kind) (
             spline_warning{kind!~"unavailable|no_copysets|full|nearly_full|last_replica|damaged|differing|down|degraded|old_copy"}
+            unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|no_worker"}
           ) == 1
         for: 15m
         labels: {severity: warning}
@@ -192,3 +193,35 @@ groups:
         annotations:
           summary: "The metadata server runs on an old copy of its data"
           runbook: monitoring.md#splinemetadataoldcopy
+
+  - name: spline-tasks
+    rules:
+      - alert: SplineBackupUnserved
+        expr: max by (cluster, kind) (spline_warning{kind=~"backup_unserved"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Restored volumes read from their backups, and no worker runs"
+          runbook: monitoring.md#splinebackupunserved
+
+      - alert: SplineBackupDamaged
+        expr: max by (cluster, kind) (spline_warning{kind=~"backup_damaged|backup_mismatch"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Backups may not restore: {{ $labels.kind }}"
+          runbook: monitoring.md#splinebackupdamaged
+
+      - alert: SplineTasksFail
+        expr: max by (cluster, kind) (spline_warning{kind=~"task_failed|schedule_failed|no_worker"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Snapshots, backups or flattens are not made: {{ $labels.kind }}"
+          runbook: monitoring.md#splinetasksfail
+
+      - alert: SplineScheduleLate
+        expr: max by (cluster) (spline_mds_schedule_delay_seconds) > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule has been due for more than an hour"
+          runbook: monitoring.md#splineschedulelate

@@ -20,6 +20,10 @@ scrape_configs:
     static_configs:
       - targets: ["host1:9710", "host2:9710", "host3:9710"]
         labels: {cluster: main}
+  - job_name: spline-worker
+    static_configs:
+      - targets: ["host1:9720"]
+        labels: {cluster: main}
   # Optional: only the alert SplineExportWithoutGateway needs it.
   - job_name: spline-nebd
     static_configs:

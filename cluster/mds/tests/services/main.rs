@@ -4,6 +4,7 @@
 mod heartbeats;
 mod restarts;
 mod snapshots;
+mod tasks;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;

@@ -128,17 +128,19 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
         "fail-after:5",
     ])?;
     let mut export = cluster.export("disk", false)?;
+    let mut worker = cluster.start_worker("")?;
     let targets = BTreeMap::from([
         ("spline-mds", (0..3).map(|at| with_page(cluster.metadata_server(at))).collect::<Result<_, _>>()?),
         ("spline-chunkserver", cluster.chunkservers.iter_mut().map(with_page).collect::<Result<_, _>>()?),
         ("spline-gateway", vec![with_page(&mut cluster.gateway)?]),
+        ("spline-worker", vec![with_page(&mut worker)?]),
         ("spline-nebd", vec![with_page(&mut export.nebd)?]),
     ]);
     let prometheus = Prometheus::start(cluster.dir(), &targets)?;
     cluster.wait_until_led()?;
     export.wait_until_serving()?;
     keep_busy(&export, Kind::Write, 4096)?;
-    prometheus.finds("sum(up) == 8")?;
+    prometheus.finds("sum(up) == 9")?;
 
     let rules = prometheus.get("rules")?;
     let metrics: BTreeSet<String> = texts(&rules, "query").into_iter().flat_map(selectors).collect();

@@ -3,6 +3,7 @@
 mod backups;
 mod history;
 mod lost_cluster;
+mod schedules;
 mod site;
 mod stage;
 mod tasks;
