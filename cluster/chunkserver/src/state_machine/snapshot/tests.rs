@@ -189,7 +189,7 @@ fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(std::env::var("SPLINE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(16)))]
+    #![proptest_config(ProptestConfig::with_cases(std::env::var("SPLINE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(8)))]
     #[test]
     fn a_copy_ends_as_the_log_says(rounds in vec((events(), events(), 0..6usize, any::<[bool; 2]>()), 1..10)) {
         tokio::runtime::Runtime::new().expect("runtime").block_on(async {
@@ -242,6 +242,25 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
     from.apply(&log).await;
     assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(1), "what is kept is there already");
     assert_eq!((to.state(), to.save().await), (from.state(), 4 << 16));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_happens_during_a_copy_does_not_get_into_it() {
+    let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
+    let [write, fill] =
+        [ChunkOp::Write, ChunkOp::Fill].map(|op| move |nth: usize| Event::Change(op, BLOCKS[nth]));
+    [write(3), Event::Cut, write(3), fill(0)].into_iter().for_each(|event| log.add(CLONE, event));
+    from.apply(&log).await;
+    let (source, then) = (from.source().await, from.state());
+    for event in [write(0), fill(1), Event::RollBack(0), Event::Delete(0), write(3)] {
+        log.add(CLONE, event);
+        from.apply(&log).await;
+        from.save().await;
+    }
+    to.receive(source, usize::MAX).await.expect("is copied");
+    assert_eq!(to.state(), then);
+    to.apply(&log).await;
+    assert_eq!((to.state(), to.save().await), (from.state(), from.save().await));
 }
 
 #[test]

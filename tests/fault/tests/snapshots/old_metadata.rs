@@ -1,0 +1,92 @@
+//! The metadata comes back from a backup that is older than snapshots and clones, and then from the catalogue.
+
+use crate::stage::{close, connect, content, start, write};
+use anyhow::{Context, ensure};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::Kind;
+use spline_harness::{Cluster, tool, wait_until};
+use std::fs;
+use std::path::Path;
+
+const SIZE: usize = 1 << 20;
+
+fn restore(cluster: &mut Cluster, source: &Path) -> anyhow::Result<()> {
+    cluster.mds.kill9()?;
+    fs::remove_dir_all(cluster.metadata_dir(0))?;
+    tool::run(cluster.mds.command().arg("restore").arg(source))?;
+    cluster.mds.start()?;
+    wait_until("the recovery", RECOVERY_LIMIT, || cluster.create_volume("probe", "1M").map(Some))
+}
+
+fn has_snapshots(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
+    let listed = cluster.spline(&["snapshot", "ls", "disk"])?;
+    ensure!(listed.as_array().context("a list")?.iter().map(|row| &row["name"]).eq(names), "{listed}");
+    Ok(())
+}
+
+/// Checks that the first block has one byte, and all others another.
+fn reads(cluster: &Cluster, name: &str, first: u8, rest: u8) -> anyhow::Result<()> {
+    ensure!(
+        content(cluster, name)? == [vec![first; 4096], vec![rest; SIZE - 4096]].concat(),
+        "{name} differs"
+    );
+    Ok(())
+}
+
+#[test]
+fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
+    let mut cluster = start()?;
+    let (backup, keeper) = (cluster.dir().join("backup"), cluster.data_dir(0));
+    cluster.create_volume("disk", "1M")?;
+    for (byte, name) in [(1, "disk@dead"), (2, "disk@old"), (3, "disk@new")] {
+        cluster.spline(&["mds", "backup", &backup.to_string_lossy()])?;
+        write(&cluster, "disk", 0, &vec![byte; SIZE])?;
+        cluster.spline(&["snapshot", "create", name])?;
+    }
+    cluster.spline(&["snapshot", "rm", "disk@dead"])?;
+    // Only snapshots have the chunk from now on.
+    let disk = cluster.export("disk", false)?;
+    connect(&disk)?.succeed(Kind::Trim, 0, SIZE as u32, &[])?;
+    close(&cluster, disk)?;
+    cluster.spline(&["clone", "disk@new", "open"])?;
+    let open = cluster.export("open", false)?;
+    connect(&open)?.succeed(Kind::Write, 0, 4096, &[4; 4096])?;
+    let closed = cluster.spline(&["clone", "disk@old", "closed"])?["volume"]["id"].clone();
+    write(&cluster, "closed", 0, &[5; 4096])?;
+    cluster.spline(&["clone", "disk@new", "untouched"])?;
+    wait_until("the deletion and the catalogue", RECOVERY_LIMIT, || {
+        let is_freed = cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == 2 * SIZE;
+        Ok(String::from_utf8_lossy(&fs::read(keeper.join("catalogue"))?)
+            .find("untouched")
+            .filter(|_| is_freed))
+    })?;
+
+    restore(&mut cluster, &backup)?;
+    has_snapshots(&cluster, &["old", "found-3"])?;
+    reads(&cluster, "disk@found-3", 3, 3)?;
+    cluster.spline(&["snapshot", "create", "open@after"])?;
+    connect(&open)?.succeed(Kind::Write, 0, 4096, &[6; 4096])?;
+    reads(&cluster, "open@after", 4, 3)?;
+    let lost = cluster.export(&format!("found-{closed}"), true)?;
+    ensure!(connect(&lost)?.succeed(Kind::Read, 0, 4096, &[])? == [5; 4096]);
+    for offset in [4096, 16 << 20] {
+        let mut guest = connect(&lost)?;
+        ensure!(guest.succeed(Kind::Read, offset, 4096, &[]).is_err(), "offset={offset}");
+        guest.succeed(Kind::Read, 0, 4096, &[])?;
+    }
+    close(&cluster, lost)?;
+
+    let catalogue = wait_until("the catalogue of before to be set aside", RECOVERY_LIMIT, || {
+        let is_aside =
+            |name: &str| name.strip_prefix("catalogue.").is_some_and(|number| number.parse::<u64>().is_ok());
+        Ok(fs::read_dir(&keeper)?.flatten().find(|file| is_aside(&file.file_name().to_string_lossy())))
+    })?;
+    restore(&mut cluster, &catalogue.path())?;
+    has_snapshots(&cluster, &["old", "new"])?;
+    close(&cluster, open)?;
+    for (name, first, rest) in [("open", 6, 3), ("closed", 5, 2), ("untouched", 3, 3)] {
+        reads(&cluster, name, first, rest)?;
+    }
+    cluster.spline(&["snapshot", "rollback", "disk@old", "--force"])?;
+    reads(&cluster, "disk", 2, 2)
+}
