@@ -3,6 +3,8 @@
 mod backups;
 mod history;
 mod lost_cluster;
+mod old_metadata;
+mod replicas;
 mod schedules;
 mod site;
 mod stage;
