@@ -1,6 +1,8 @@
 //! Snapshots, clones and backups, with real processes. One file for each aspect.
 
 mod backups;
+mod clone_model;
+mod exports;
 mod history;
 mod lost_cluster;
 mod old_metadata;

@@ -1,0 +1,189 @@
+//! Exports of snapshots, and cuts and clones while gateways come and go.
+
+use crate::stage::{self, connect};
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use spline_fault::broken::{build, go_on, reached};
+use spline_fault::operator::list;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::{Connection, Kind, errno};
+use spline_harness::vhost::Shown;
+use spline_harness::virtio::{VirtioDisk, Wish};
+use spline_harness::{Cluster, Export, Rig, Shape, Tool, VhostExport, tempdir, wait_calmly};
+use std::path::Path;
+
+const BLOCK: u32 = 4096;
+
+fn write(client: &mut Connection, byte: u8) -> anyhow::Result<()> {
+    client.succeed(Kind::Write, 0, BLOCK, &[byte; BLOCK as usize]).map(drop)
+}
+
+fn read(client: &mut Connection) -> anyhow::Result<u8> {
+    Ok(client.succeed(Kind::Read, 0, BLOCK, &[])?[0])
+}
+
+fn cluster_of(rig: &Rig) -> &Cluster {
+    let Rig::Cluster(cluster) = rig else { unreachable!("a cluster") };
+    cluster
+}
+
+/// Makes `vm1@a`, which begins with ones, while `vm1` begins with twos.
+fn cut(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.create_volume("vm1", "1M")?;
+    stage::write(cluster, "vm1", 0, &[1; BLOCK as usize])?;
+    cluster.spline(&["snapshot", "create", "vm1@a"])?;
+    stage::write(cluster, "vm1", 0, &[2; BLOCK as usize])
+}
+
+#[test]
+fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
+    let (cluster, other_host) = (stage::start()?, tempdir()?);
+    let (mut image, at) = (vec![0; 20 << 20], (16 << 20) - 65_536);
+    rand::fill(&mut image[at..at + 131_072]);
+    let file = cluster.dir().join("image");
+    std::fs::write(&file, &image)?;
+    cluster.create_volume("vm1", "20M")?;
+    let volume = cluster.export("vm1", false)?;
+    let mut writer = connect(&volume)?;
+    writer.succeed(Kind::Write, at as u64, 131_072, &image[at..at + 131_072])?;
+    cluster.spline(&["snapshot", "create", "vm1@a"])?;
+    writer.succeed(Kind::Trim, 0, 20 << 20, &[])?;
+    write(&mut writer, 2)?;
+
+    let (_gateway, socket) = cluster.second_gateway()?;
+    let exports =
+        [cluster.export("vm1@a", false)?, Export::start(other_host.path(), &socket, "vm1@a", false)?];
+    for export in &exports {
+        let uri = export.uri();
+        ensure!(Tool::new("nbdinfo").args(["--json", &uri]).json()?["exports"][0]["is_read_only"] == true);
+        let map = Tool::new("nbdinfo").args(["--json", "--map", &uri]).json()?;
+        ensure!(list(&map).len() == 3 && map[1]["offset"] == at && map[1]["length"] == 131_072, "{map}");
+        Tool::new("qemu-img").args(["compare", "-f", "raw", "-F", "raw", &uri]).args([&file]).run()?;
+        ensure!(connect(export)?.call(Kind::Write, 0, 512, &[3; 512])?.0 == errno::EPERM);
+    }
+
+    let guests = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "vm1@a", Shown::default())?;
+    let wish = Wish { queues: 1, queue_size: 128, read_only: true, memory: 1 << 20 };
+    let mut disk = VirtioDisk::open(&guests.socket, wish)?;
+    let (slot, mut answers, mut data) = (disk.slot(0, &[131_072])?, Vec::new(), vec![0; 131_072]);
+    disk.read(0, at as u64, &slot, 0);
+    disk.reap(0, 1, RECOVERY_LIMIT, &mut answers)?;
+    disk.take(0, &mut data)?;
+    ensure!(answers[0].result == 0 && image[at..].starts_with(&data));
+    drop(disk);
+    let refused =
+        VirtioDisk::open(&guests.socket, Wish { read_only: false, ..wish }).err().context("writable")?;
+    ensure!(format!("{refused:#}").contains("read-only"), "{refused:#}");
+
+    let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), "vm1@b")?;
+    ensure!(said.contains("snapshot") && said.contains("vm1@b"), "{said}");
+    Ok(())
+}
+
+#[test]
+fn an_export_keeps_its_snapshot_whatever_becomes_of_the_name() -> anyhow::Result<()> {
+    // The usual lease, within which a gateway restarts even on a busy machine.
+    let cluster = Cluster::start_as(&Shape { copysets: Some(3), ..Shape::default() })?.upgraded()?;
+    cut(&cluster)?;
+    let export = cluster.export("vm1@a", false)?;
+    let mut client = connect(&export)?;
+    cluster.spline(&["snapshot", "rename", "vm1@a", "old"])?;
+    cluster.spline(&["snapshot", "create", "vm1@a"])?;
+    let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), "vm1@a")?;
+    ensure!(said.contains("still exports an earlier snapshot"), "{said}");
+    cluster.spline(&["snapshot", "rm", "vm1@old"])?;
+    cluster.wait_until_told()?;
+    let mut rig = Rig::Cluster(Box::new(cluster));
+    rig.upgrade(None)?;
+    ensure!(read(&mut client)? == 1, "after an upgrade");
+    rig.gateway_mut().terminate(RECOVERY_LIMIT)?;
+    rig.gateway_mut().start()?;
+    ensure!(read(&mut client)? == 1, "after a stop");
+    rig.gateway_mut().restart()?;
+    ensure!(read(&mut client)? == 1, "after a kill");
+    client.close()?;
+    stage::close(cluster_of(&rig), export)?;
+    ensure!(stage::content(cluster_of(&rig), "vm1@a")?[0] == 2);
+    Ok(())
+}
+
+#[test]
+fn an_export_that_has_lost_its_snapshot_fails() -> anyhow::Result<()> {
+    let shape = Shape { copysets: Some(3), lease: "3s", wired: true, ..Shape::default() };
+    let cluster = Cluster::start_as(&shape)?.upgraded()?;
+    cut(&cluster)?;
+    let export = cluster.export("vm1@a", false)?;
+    let mut client = connect(&export)?;
+    cluster.wire().cut();
+    cluster.spline(&["snapshot", "rm", "vm1@a"])?;
+    cluster.spline(&["snapshot", "create", "vm1@a"])?;
+    let answer = wait_calmly("the snapshot to be gone", RECOVERY_LIMIT, || {
+        Ok(Some(client.call(Kind::Read, 0, 1, &[])?).filter(|answer| *answer != (0, vec![1])))
+    })?;
+    ensure!(answer.0 == errno::EIO, "{answer:?}");
+    cluster.wire().mend();
+    let mut rig = Rig::Cluster(Box::new(cluster));
+    rig.upgrade(None)?;
+    ensure!(read(&mut client).is_err(), "it has switched to the new snapshot");
+    Ok(())
+}
+
+/// Kills the broken build, and with it the real gateway that it has started.
+fn kill_parent_of(heir: u32) -> anyhow::Result<()> {
+    let status = std::fs::read_to_string(format!("/proc/{heir}/status"))?;
+    let parent: i32 =
+        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?.trim().parse()?;
+    ensure!(std::fs::read_link(format!("/proc/{parent}/exe"))?.ends_with("broken_gateway"), "it has ended");
+    Ok(kill_process(Pid::from_raw(parent).context("no parent")?, Signal::KILL)?)
+}
+
+/// The new process has the newest session while the old one still answers writes.
+#[test]
+fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
+    let mut rig = Rig::Cluster(Box::new(stage::start()?));
+    let export = rig.serve("vm1", 1 << 20)?;
+    let mut client = connect(&export)?;
+    for (name, fails) in [("vm1@done", false), ("vm1@failed", true)] {
+        let dir = tempdir()?;
+        let binary = build(dir.path(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "waits-at-9")?;
+        write(&mut client, 0)?;
+        let upgrading = rig.begin_upgrade(Some(&binary))?;
+        let heir = reached(&binary)?;
+        let mut cut = cluster_of(&rig).command(&["snapshot", "create", name])?;
+        let cutting = std::thread::spawn(move || spline_harness::tool::run(&mut cut));
+        (1..=30).try_for_each(|byte| write(&mut client, byte))?;
+        ensure!(!cutting.is_finished(), "cut behind the back of the old process: {:?}", cutting.join());
+        if fails {
+            kill_parent_of(heir)?
+        } else {
+            go_on(&binary)?
+        }
+        ensure!(rig.end_upgrade(upgrading).is_err() == fails);
+        cutting.join().expect("no panic")?;
+        write(&mut client, 99)?;
+        ensure!(stage::content(cluster_of(&rig), name)?[0] == 30, "{name}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_gateway_that_has_lost_a_clone_reads_nothing_stale() -> anyhow::Result<()> {
+    let cluster =
+        Cluster::start_as(&Shape { copysets: Some(3), wired: true, ..Shape::default() })?.upgraded()?;
+    cut(&cluster)?;
+    cluster.spline(&["clone", "vm1@a", "vm2"])?;
+    let (export, (_gateway, socket)) = (cluster.export("vm2", false)?, cluster.second_gateway()?);
+    let mut old = connect(&export)?;
+    cluster.wire().cut();
+    std::thread::scope(|scope| {
+        let taking = scope.spawn(|| {
+            let export = Export::start_by_force(cluster.dir(), &socket, "vm2")?;
+            write(&mut connect(&export)?, 3).map(|()| export)
+        });
+        // Keeps its cache of covers fresh.
+        while !taking.is_finished() && read(&mut old).is_ok() {}
+        let _new = taking.join().expect("no panic")?;
+        ensure!(read(&mut old).is_err(), "the parent shows where another gateway has written");
+        Ok(())
+    })
+}
