@@ -23,7 +23,7 @@ impl World {
         let text = format!("n{}", random.random_range(0..12));
         let (volume, snapshot) =
             (volumes.keys().choose(random).copied(), listed.keys().choose(random).copied());
-        match random.random_range(0..24) {
+        match random.random_range(0..25) {
             0 => drop(volumes.insert(lab.create(&text).ok()?, Vec::new())),
             1..=2 => drop(lab.allocate(volume?, random.random_range(0..3)).ok()?),
             3..=6 => self.begun.push((lab.begin(&[volume?], &text).ok()?, volumes[&volume?].clone())),
@@ -57,7 +57,11 @@ impl World {
             }
             18 => drop(lab.rename(volume?, &text).ok()?),
             19 => lab.run(Rename(snapshot?, name(&text))).ok()?,
-            20 => lab.run(Bury(lab.state.snapshots(..).map(|(id, _)| id).collect())).unwrap(),
+            20..=21 => {
+                // Only some, so that lists are made while cuts are under way.
+                let some = lab.state.snapshots(..).map(|(id, _)| id).filter(|_| random.random_bool(0.5));
+                lab.run(Bury(some.collect())).unwrap();
+            }
             _ => self.deliver(0.5),
         }
         Some(())
