@@ -14,6 +14,7 @@ use crate::args::BlockSizeArg;
 use crate::args::value::ItsSnapshots;
 use crate::exit::{Refused, if_found};
 use crate::mds::Volume;
+use crate::mds::snapshots::Snapshot;
 use crate::output::Output;
 use crate::progress::Interrupt;
 use anyhow::{Context, bail, ensure};
@@ -55,7 +56,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
         [&source.from, &source.to].map(|it| it.as_ref().map(|it| snapshot_of(name, it)).transpose());
     let (from, to) = (from?, to?);
     let mut loader = Loader { cluster, name, source, interrupt: Interrupt::catch()? };
-    let exists = cluster.mds.find(name).await?.is_some();
+    let exists = exists(cluster, name, [&from, &to]).await?;
     let result = to.as_ref().or(from.is_none().then_some(name)).filter(|_| exists);
     let outcome = if let Some(result) = result
         && let Some(reader) = if_found(cluster.open(result).await)?
@@ -89,6 +90,25 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
     }
     let snapshot = to.as_ref().map(ToString::to_string);
     output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)
+}
+
+/// Whether the volume exists. Refuses if one of the diff's snapshots was kept from a deleted volume of that name.
+async fn exists(
+    cluster: &Cluster,
+    name: &VolumeName,
+    named: [&Option<VolumeName>; 2],
+) -> anyhow::Result<bool> {
+    let id = cluster.mds.find(name).await?.map(|volume| volume.id);
+    let snapshots = if_found(cluster.mds.snapshots(Some(name), false).await)?.unwrap_or_default();
+    for kept in snapshots.iter().filter(|it| Some(it.volume_id) != id).map(Snapshot::full_name) {
+        ensure!(
+            named.into_iter().flatten().all(|it| it.as_str() != kept),
+            Refused::Differs(format!(
+                "{kept} belongs to a deleted volume; rename or delete it, or load into a new volume"
+            ))
+        );
+    }
+    Ok(id.is_some())
 }
 
 impl Loader<'_> {

@@ -64,6 +64,8 @@ pub(super) struct Source {
     /// Bytes of the input that were read or skipped, and how many it has.
     position: Arc<AtomicU64>,
     length: Option<u64>,
+    /// The part of them that has been handed on.
+    done: u64,
     progress: Progress,
 }
 
@@ -105,6 +107,7 @@ impl Source {
             pieces,
             has_ended: false,
             padding: None,
+            done: 0,
             position,
             length,
             progress,
@@ -124,11 +127,19 @@ impl Source {
     /// The next piece; `None` once the input has ended as it should.
     pub(super) async fn next(&mut self) -> anyhow::Result<Option<Piece>> {
         while !self.has_ended {
-            self.progress.show(self.position.load(Relaxed), self.length);
+            // In a raw image, what is read ahead may lie behind large holes.
+            let position = self.position.load(Relaxed);
+            if self.format != Format::Raw || self.pieces.is_empty() {
+                self.done = position;
+            }
+            self.progress.show(self.done, self.length);
             if let Ok(received) = tokio::time::timeout(QUIET, self.pieces.recv()).await {
                 match received.context("the input is not read any more")?? {
                     None => self.has_ended = true,
-                    piece => return Ok(piece),
+                    Some(piece) => {
+                        self.done = piece.range.end;
+                        return Ok(Some(piece));
+                    }
                 }
             }
         }
