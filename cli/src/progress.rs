@@ -87,13 +87,18 @@ impl Progress {
             }
         });
     }
+
+    /// Takes its line off the terminal, so that something else can be printed.
+    pub fn clear(&self) {
+        if self.style == Style::InPlace {
+            tell(CLEAR_LINE);
+        }
+    }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.style == Style::InPlace {
-            tell(CLEAR_LINE);
-        }
+        self.clear();
     }
 }
 

@@ -10,10 +10,13 @@ use crate::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::{confirm, exit};
 use anyhow::{Context, ensure};
 use spline_types::{ByteSize, SnapshotName, VolumeName};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Time between two looks at a rollback, which takes a heartbeat or two.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// A rollback that takes longer is held up by more than an election.
+const SLOW: Duration = Duration::from_secs(15);
 
 /// Commands on snapshots.
 #[derive(clap::Subcommand, Debug)]
@@ -186,7 +189,7 @@ async fn roll_back(client: &MdsClient, wanted: RollBack, output: Output) -> anyh
             wanted.progress,
             output,
         );
-        let done = Interrupt::catch()?.or(until_rolled_back(client, &of, progress)).await;
+        let done = Interrupt::catch()?.or(until_rolled_back(client, &of, progress, output)).await;
         volume = (done.context("interrupted").flatten())
             .with_context(|| format!("the rollback goes on, see `spline volume info {of}`"))?;
     }
@@ -201,10 +204,18 @@ async fn until_rolled_back(
     client: &MdsClient,
     name: &VolumeName,
     mut progress: Progress,
+    output: Output,
 ) -> anyhow::Result<Volume> {
+    let mut warn_at = Some(Instant::now() + SLOW);
     loop {
         let volume = client.get(name).await?;
         let Some(rollback) = &volume.rollback else { return Ok(volume) };
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            progress.clear();
+            output.warn(
+                "the rollback waits for copysets, see `spline cluster status`; Ctrl-C ends only the wait",
+            );
+        }
         progress.show(
             rollback.copysets.saturating_sub(rollback.copysets_left).into(),
             Some(rollback.copysets.into()),
