@@ -2,6 +2,7 @@
 
 mod backups;
 mod clone_model;
+mod commands;
 mod exports;
 mod history;
 mod lost_cluster;
@@ -11,3 +12,4 @@ mod schedules;
 mod site;
 mod stage;
 mod tasks;
+mod transfer;

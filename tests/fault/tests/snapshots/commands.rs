@@ -1,0 +1,210 @@
+//! The commands on snapshots and clones as scripts and people use them: repeats, exit statuses, JSON and text.
+
+use crate::stage;
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use spline_fault::operator::list;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::{Cluster, Shape, binaries, tool, wait_until};
+use std::process::{Command, Output};
+
+/// Longest time for a command. Many would wait for the cluster without end.
+const LIMIT: &str = "120s";
+
+/// Runs lines of `spline` in the directory of a cluster.
+pub(crate) struct Shell(pub(crate) Cluster);
+
+impl Shell {
+    /// A program in whose environment `spline` finds only this cluster.
+    fn program(&self, program: impl AsRef<std::ffi::OsStr>) -> anyhow::Result<Command> {
+        let mut command = Command::new(program);
+        command.current_dir(self.0.dir()).env("SPLINE", binaries::find("spline")?);
+        command
+            .env("SPLINE_MDS", self.0.mds_address().to_string())
+            .env("SPLINE_GATEWAY_ADMIN", self.0.gateway_admin().to_string());
+        command
+            .env("SPLINE_GATEWAY", self.0.gateway_socket())
+            .env("SPLINE_RUNTIME_DIR", self.0.dir().join("cli"));
+        Ok(command)
+    }
+
+    pub(crate) fn command(&self, line: &str) -> anyhow::Result<Command> {
+        let mut command = self.program(binaries::find("spline")?)?;
+        command.args(line.split(' ')).arg("--json");
+        Ok(command)
+    }
+
+    /// As [`Shell::command`], but a command that hangs is ended.
+    fn limited(&self, line: &str) -> anyhow::Result<Command> {
+        let mut command = self.program("timeout")?;
+        command
+            .args(["--foreground", LIMIT])
+            .arg(binaries::find("spline")?)
+            .args(self.command(line)?.get_args());
+        Ok(command)
+    }
+
+    pub(crate) fn json(&self, line: &str) -> anyhow::Result<Value> {
+        Ok(serde_json::from_str(&tool::run(&mut self.limited(line)?)?)?)
+    }
+
+    /// Runs a script, in which every command must succeed.
+    pub(crate) fn script(&self, text: &str) -> anyhow::Result<String> {
+        let text = format!("spline() {{ timeout --foreground {LIMIT} \"$SPLINE\" \"$@\"; }}; {text}");
+        tool::run(self.program("bash")?.args(["-e", "-o", "pipefail", "-c", &text]))
+    }
+
+    pub(crate) fn refuses(&self, line: &str, status: i32, words: &str) -> anyhow::Result<()> {
+        is_refusal(&self.limited(line)?.output()?, status, words).with_context(|| line.to_owned())
+    }
+
+    /// The names in a list.
+    pub(crate) fn names(&self, line: &str) -> anyhow::Result<String> {
+        Ok(list(&self.json(line)?).iter().filter_map(|it| it["name"].as_str()).collect::<Vec<_>>().join(" "))
+    }
+}
+
+pub(crate) fn is_refusal(output: &Output, status: i32, words: &str) -> anyhow::Result<()> {
+    let said: Value = serde_json::from_slice(&output.stderr).with_context(|| format!("{output:?}"))?;
+    let fits = said["error"].as_str().is_some_and(|error| error.contains(words));
+    ensure!(fits && output.status.code() == Some(status) && output.stdout.is_empty(), "{output:?}");
+    Ok(())
+}
+
+#[test]
+fn commands_may_be_repeated_and_say_why_not() -> anyhow::Result<()> {
+    let sh = Shell(stage::start()?);
+    sh.script("spline volume create vm1 1M; spline volume create vm2 2M")?;
+    stage::write(&sh.0, "vm1", 0, b"first")?;
+    [wrong_usage, create_and_rename, exports, rollback, clones, deletion]
+        .iter()
+        .try_for_each(|step| step(&sh))
+}
+
+fn wrong_usage(sh: &Shell) -> anyhow::Result<()> {
+    for line in [
+        "volume create vm1@a 1M",
+        "volume info vm1@a",
+        "volume resize vm1@a 2M",
+        "volume set vm1@a iops=5",
+        "volume rename vm1@a vm3",
+        "volume rename vm1 vm3@a",
+        "volume rm vm1@a --yes",
+        "volume load - vm1@a",
+        "cluster scrub vm1@a",
+        "clone vm1 vm3@a",
+        "snap purge vm1@a",
+    ] {
+        sh.refuses(line, 2, "needs a volume")?;
+    }
+    for line in ["snap create vm1", "snap rm vm1", "snap rollback vm1", "snap rename vm1 b"] {
+        sh.refuses(line, 2, "vm1@NAME")?;
+    }
+    sh.refuses("snap create vm1@a@b", 2, "not a snapshot name")?;
+    sh.refuses("snap create rbd:pool/vm1@a", 2, "Ceph")?;
+    sh.refuses("snap rename vm1@a vm2@b", 2, "vm1@b")
+}
+
+fn create_and_rename(sh: &Shell) -> anyhow::Result<()> {
+    let first = sh.json("snapshot create vm1@a vm2@a")?;
+    assert_eq!((&first["existed"], &first["snapshots"][1]["size_bytes"]), (&json!(false), &json!(2 << 20)));
+    assert_eq!(
+        sh.json("snap create vm1@a vm2@a")?,
+        json!({ "snapshots": first["snapshots"], "existed": true })
+    );
+    assert_eq!(sh.json("snap ls")?, first["snapshots"]);
+    sh.refuses("snap create vm1@a vm2@b", 3, "vm1@a")?;
+    sh.refuses("snap create vm1@b nothing@b", 4, "nothing")?;
+    sh.refuses("snap ls nothing", 4, "nothing")?;
+    sh.refuses("volume info nothing", 1, "nothing")?;
+    assert_eq!(sh.names("snap ls")?, "a a");
+    assert_eq!(sh.script("spline snap create vm1@x")?, "created vm1@x\n");
+    sh.refuses("snap rename vm1@x a", 3, "vm1@a")?;
+    assert_eq!(sh.json("snap rename vm1@x vm1@b")?, sh.json("snap rename vm1@x b")?);
+    sh.refuses("snap rename vm1@x y", 4, "vm1@x")?;
+    assert_eq!(sh.names("snap ls vm1")?, "a b");
+    assert_eq!(sh.json("volume info vm1")?["snapshots"], 2);
+    Ok(())
+}
+
+fn exports(sh: &Shell) -> anyhow::Result<()> {
+    let script = r#"trap 'spline nbd rm vm1@a; spline vhost rm vm1@a' EXIT
+        uri=$(spline nbd export vm1@a); spline vhost export vm1@a; spline vhost export vm1@a
+        test "$(spline nbd export vm1@a)" = "$uri"; test "$(spline nbd export vm1@a --read-only)" = "$uri"
+        qemu-io -r -f raw -c 'read -v 0 5' "$uri"; qemu-io -f raw -c 'write 0 5' "$uri" || echo refused"#;
+    let said = sh.script(script)?;
+    ensure!(["/vm1@a.vhost.sock\n", "first", "refused\n"].iter().all(|part| said.contains(part)), "{said}");
+    Ok(())
+}
+
+fn rollback(sh: &Shell) -> anyhow::Result<()> {
+    stage::write(&sh.0, "vm1", 0, b"later")?;
+    let export = sh.0.export("vm1", false)?;
+    sh.refuses("snap rollback vm1@a", 5, "vm1")?;
+    stage::close(&sh.0, export)?;
+    sh.refuses("snap rollback vm1@x", 4, "vm1@x")?;
+    let asked =
+        sh.script(r#"echo n | script -qec '"$SPLINE" snap rollback vm1@a' /dev/null || echo status $?"#)?;
+    ensure!(asked.contains("[y/N]") && asked.ends_with("status 1\n"), "{asked}");
+    ensure!(stage::content(&sh.0, "vm1")?.starts_with(b"later"));
+    sh.0.chunkservers.iter().try_for_each(|it| it.stop())?;
+    let begun = sh.script("spline snap rollback vm1@a --no-wait; spline volume info vm1");
+    sh.0.chunkservers.iter().try_for_each(|it| it.cont())?;
+    ensure!(begun?.contains("copysets left"));
+    assert_eq!(sh.json("snap rollback vm1@a")?.get("rollback"), Some(&Value::Null));
+    ensure!(stage::content(&sh.0, "vm1")?.starts_with(b"first"));
+    Ok(())
+}
+
+fn clones(sh: &Shell) -> anyhow::Result<()> {
+    for existed in [false, true] {
+        let made = sh.json("clone vm1@a c1 --size 3M")?;
+        let found = json!([
+            made["existed"],
+            made["volume"]["parent"],
+            made["volume"]["layers"],
+            made["volume"]["size_bytes"]
+        ]);
+        assert_eq!(found, json!([existed, "vm1@a", 1, 3 << 20]));
+        assert_eq!(sh.json("clone vm1 c2")?["existed"], existed);
+    }
+    sh.refuses("clone vm1@b c1", 3, "c1")?;
+    sh.refuses("clone vm1@a vm2", 3, "vm2")?;
+    sh.refuses("clone vm1@x c3", 4, "vm1@x")?;
+    sh.refuses("clone vm2@a c3 --size 1M", 1, "size")?;
+    sh.refuses("children vm1@x", 4, "vm1@x")?;
+    assert_eq!(sh.json("children vm1@a")?, json!(["c1"]));
+    assert_eq!(sh.script("spline children vm1; spline children vm1@b")?, "c1\nc2\n");
+    ensure!(sh.script("spline volume info c1")?.contains("parent          vm1@a\n"));
+    Ok(())
+}
+
+fn deletion(sh: &Shell) -> anyhow::Result<()> {
+    ensure!(sh.script("spline snap rm vm1@a")?.contains("clone c1"));
+    assert_eq!(sh.json("snap rm vm1@a")?, json!([{ "name": "vm1@a", "existed": false, "needed_by": [] }]));
+    assert_eq!(sh.script("spline snap ls vm1 --all")?.matches("while needed").count(), 2);
+    sh.refuses("volume rm vm1 --yes", 1, "--snapshots")?;
+    sh.script("spline volume rm vm1 -y --snapshots keep; spline volume rm vm2 -y --snapshots delete; spline clone vm1@b c3")?;
+    assert_eq!((sh.names("volume ls")?, sh.names("snap ls")?), ("c1 c2 c3".into(), "b".into()));
+    for deleted in ["vm1@b", ""] {
+        assert_eq!(sh.names("snap purge vm1")?, deleted);
+    }
+    for clone in ["c1", "c2", "c3"] {
+        ensure!(stage::content(&sh.0, clone)?.starts_with(b"first"), "{clone}");
+        sh.json(&format!("volume rm {clone} -y"))?;
+    }
+    wait_until("hidden snapshots to go", RECOVERY_LIMIT, || {
+        Ok((sh.json("snap ls --all")? == json!([])).then_some(()))
+    })
+}
+
+#[test]
+fn a_cluster_below_the_level_names_the_remedy() -> anyhow::Result<()> {
+    let sh = Shell(Cluster::start_as(&Shape { copysets: Some(1), ..Shape::default() })?);
+    sh.script("spline volume create vm1 1M; echo data > in")?;
+    for line in ["snap create vm1@a", "clone vm1 vm2", "volume save vm1 out", "volume load in vm2"] {
+        sh.refuses(line, 1, "spline cluster upgrade")?;
+    }
+    assert_eq!((sh.names("volume ls")?, sh.json("snap ls")?), ("vm1".into(), json!([])));
+    sh.script("test ! -e out; test ! -e *.partial; spline volume rm vm1 -y --snapshots delete").map(drop)
+}

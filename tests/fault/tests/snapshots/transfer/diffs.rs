@@ -1,0 +1,168 @@
+//! Diffs: those made here record by record, and those that Ceph's own `rbd` writes and reads.
+
+use super::{begin, compare, end, until};
+use crate::commands::{Shell, is_refusal};
+use crate::stage;
+use anyhow::ensure;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use rustix::process::Signal;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::{Ceph, rounds, seed, wait_until};
+use std::ops::Range;
+
+const MIB: usize = 1 << 20;
+
+/// A volume that gets diffs, and the content that it must have after the newest.
+struct Follower {
+    sh: Shell,
+    model: Vec<u8>,
+}
+
+impl Follower {
+    /// Writes the file `diff`. Each record fills its range with one byte.
+    fn diff(
+        &mut self,
+        [from, to]: [&str; 2],
+        size: usize,
+        records: &[(Range<usize>, u8)],
+    ) -> anyhow::Result<Vec<u8>> {
+        let mut bytes = b"rbd diff v1\n".to_vec();
+        for (tag, name) in [(b"f", from), (b"t", to)].into_iter().filter(|(_, name)| !name.is_empty()) {
+            bytes.extend([&tag[..], &(name.len() as u32).to_le_bytes(), name.as_bytes()].concat());
+        }
+        bytes.extend([&b"s"[..], &size.to_le_bytes()].concat());
+        self.model.resize(size, 0);
+        for (range, byte) in records {
+            let data = vec![*byte; range.len()];
+            self.model[range.clone()].copy_from_slice(&data);
+            let (tag, data) = if *byte == 0 { (b"z", &[][..]) } else { (b"w", &data[..]) };
+            bytes.extend([&tag[..], &range.start.to_le_bytes(), &range.len().to_le_bytes(), data].concat());
+        }
+        bytes.push(b'e');
+        std::fs::write(self.sh.0.dir().join("model"), &self.model)?;
+        std::fs::write(self.sh.0.dir().join("diff"), &bytes)?;
+        Ok(bytes)
+    }
+
+    /// Loads the diff twice, and checks the result.
+    fn load(&self, result: &str) -> anyhow::Result<()> {
+        for existed in [false, true] {
+            assert_eq!(self.sh.json("volume load diff vm1")?["existed"], existed, "{result}");
+        }
+        compare(&self.sh, result, "model")
+    }
+}
+
+#[test]
+fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
+    let (mut it, seed) = (Follower { sh: Shell(stage::start()?), model: Vec::new() }, seed()?);
+    println!("seed={seed}");
+    let (mut random, mut from) = (StdRng::seed_from_u64(seed), String::new());
+    for round in 0..rounds(3) {
+        // Around the border of two chunks. The image grows, then loses its second chunk.
+        let (size, to) = ([16 * MIB + 100_001, 17 * MIB, 16 * MIB - 7][round % 3], format!("s{round}"));
+        let mut record = |_| {
+            let start = random.random_range(size - 300_000..size);
+            (start..size.min(start + (1 << random.random_range(0..18))), random.random_range(0..5))
+        };
+        let diff = it.diff([&from, &to], size, &(0..40).map(&mut record).collect::<Vec<_>>())?;
+        let part = &diff[..random.random_range(12..diff.len())];
+        is_refusal(&begin(&it.sh, "volume load - vm1", part)?.wait_with_output()?, 1, "breaks off")?;
+        it.load(&format!("vm1@{to}"))?;
+        let since = if from.is_empty() { String::new() } else { format!("--from {from}") };
+        it.sh.script(&format!(
+            "spline volume save vm1@{to} - --format rbd-diff {since} | spline volume load - copy"
+        ))?;
+        compare(&it.sh, &format!("copy@{to}"), "model")?;
+        from = to;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
+    let mut it = Follower { sh: Shell(stage::start()?), model: Vec::new() };
+    it.diff(["", "a"], MIB, &[(0..MIB, 1)])?;
+    it.load("vm1@a")?;
+    let records: Vec<_> = (0..100).map(|at| (at * 15_000..at * 15_000 + 3001, at as u8 % 4)).collect();
+    let (diff, sh) = (it.diff(["a", "b"], 2 * MIB, &records)?, &it.sh);
+    sh.refuses("volume load diff other", 4, "other@a")?;
+    let export = sh.0.export("vm1", false)?;
+    sh.refuses("volume load diff vm1", 5, "volume is open")?;
+    stage::close(&sh.0, export)?;
+
+    let broken = begin(sh, "volume load - vm1", &diff[..diff.len() / 4])?.wait_with_output()?;
+    is_refusal(&broken, 1, "load it again")?;
+    // A guest changes a byte: in a record that was written, in one that was not, and beside them.
+    for offset in [30_000, 900_000, 33_001] {
+        let mut content = stage::content(&sh.0, "vm1")?;
+        let before = std::mem::replace(&mut content[offset], 9);
+        stage::write(&sh.0, "vm1", offset as u64, &[9])?;
+        sh.refuses("volume load diff vm1", 3, "snapshot rollback vm1@a")?;
+        ensure!(stage::content(&sh.0, "vm1")? == content, "a refused diff has written: offset={offset}");
+        stage::write(&sh.0, "vm1", offset as u64, &[before])?;
+    }
+    // As if a write under way had been torn, and later ones had arrived.
+    stage::write(&sh.0, "vm1", 30_000, &[1; 100])?;
+    for (signal, quarters) in [(Signal::INT, 2), (Signal::KILL, 3)] {
+        let load = begin(sh, "volume load - vm1", &diff[..diff.len() * quarters / 4])?;
+        let arrived =
+            format!("spline volume save vm1 now --overwrite; cmp -n {} now model", quarters * 340_000);
+        until(sh, "volume info vm1", |volume| !volume["session"].is_null())?;
+        wait_until("a part to be written", RECOVERY_LIMIT, || sh.script(&arrived).map(Some))?;
+        if signal == Signal::INT {
+            sh.refuses("volume load diff vm1", 5, "by=load:")?;
+        }
+        ensure!(!end(load, signal)?.status.success());
+        assert_eq!(sh.names("snap ls vm1")?, "a");
+    }
+    it.load("vm1@b")?;
+
+    it.diff(["b", ""], 2 * MIB, &[(5..6, 8)])?;
+    it.load("vm1")?;
+    // The older diff does not undo that.
+    ensure!(begin(&it.sh, "volume load - vm1", &diff)?.wait_with_output()?.status.success());
+    compare(&it.sh, "vm1", "model")?;
+    assert_eq!(it.sh.json("volume save vm1 small --from b")?["data_bytes"], 4096);
+    for names in [["a", "b"], ["", "a"], ["", "c"]] {
+        it.diff(names, MIB, &[(0..1, 7)])?;
+        it.sh.refuses("volume load diff vm1", 3, "exists")?;
+    }
+    assert_eq!(it.sh.names("snap ls vm1")?, "a b");
+    it.sh.script("spline volume rm vm1 -y --snapshots keep; spline volume create vm1 1M")?;
+    it.diff(["", "a"], MIB, &[(0..MIB, 1)])?;
+    it.sh.refuses("volume load diff vm1", 3, "deleted volume")
+}
+
+#[test]
+fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
+    let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
+    let sh = Shell(stage::start()?);
+    let script = |text: &str| sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()));
+    script(
+        "head -c 1M /dev/urandom > a; truncate -s 16M a; head -c 1M /dev/urandom >> a; rbd import a old; rbd snap create old@a
+         rbd resize old --size 8M --allow-shrink; rbd resize old --size 24M
+         rbd bench old --io-type write --io-pattern rand --io-size 1536 --io-total 48K
+         rbd snap create old@b; rbd export old@b b
+         rbd export-diff old@a - | spline volume load - vm1
+         for round in 1 2; do rbd export-diff --from-snap a old@b - | spline volume load - vm1; done
+         rbd create new --size 1M
+         spline volume save vm1@a - --format rbd-diff | rbd import-diff - new
+         spline volume save vm1@b a-b --from a; rbd import-diff a-b new
+         rbd export new@a - | cmp - a; rbd export new@b - | cmp - b
+         rbd export --export-format 2 old all",
+    )?;
+    sh.refuses("volume load all vm2", 1, "export-diff")?;
+    // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the rest.
+    let all = std::fs::read(sh.0.dir().join("all"))?;
+    let starts: Vec<_> =
+        (0..all.len()).filter(|at| all[*at..].starts_with(b"rbd diff v2\n")).chain([all.len()]).collect();
+    for diff in starts.windows(2) {
+        std::fs::write(sh.0.dir().join("diff"), &all[diff[0]..diff[1]])?;
+        sh.json("volume load diff vm2")?;
+    }
+    [("vm1@a", "a"), ("vm1@b", "b"), ("vm2@a", "a"), ("vm2", "b")]
+        .iter()
+        .try_for_each(|(name, file)| compare(&sh, name, file))
+}
