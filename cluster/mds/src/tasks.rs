@@ -68,14 +68,14 @@ impl Tasks {
 
     /// A task with its newest progress.
     pub async fn get(&self, id: RowId) -> Result<Task, Refusal> {
-        self.context.ledger.read(|state| Ok(self.completed(id, state.agenda().task(id)?))).await?
+        self.context.ledger.read(|state| Ok(self.completed(state, id, state.agenda().task(id)?))).await?
     }
 
     /// The open tasks, and perhaps the history, the oldest first.
     pub async fn list(&self, with_ended: bool) -> Result<Vec<(RowId, Task)>, Refusal> {
         let all = self.context.ledger.read(|state| {
             let tasks = state.agenda().ended.iter().filter(|_| with_ended).chain(&state.agenda().open);
-            Vec::from_iter(tasks.map(|(id, task)| (*id, self.completed(*id, task))))
+            Vec::from_iter(tasks.map(|(id, task)| (*id, self.completed(state, *id, task))))
         });
         let mut all = all.await?;
         all.sort_by_key(|(id, _)| *id);
@@ -90,14 +90,15 @@ impl Tasks {
         Ok(())
     }
 
-    /// Adds what only soft state has.
-    fn completed(&self, id: RowId, task: &Task) -> Task {
+    /// Adds what only soft state has, and why it waits.
+    fn completed(&self, state: &MetaState, id: RowId, task: &Task) -> Task {
         let (mut task, crew) = (task.clone(), self.context.crew());
         match task.stage {
             Stage::Running => task.progress = crew.progress(Attempt { task: id, number: task.attempt }),
             Stage::Waiting if crew.is_missing(Instant::now()) => {
                 task.error = "no worker runs: start spline-worker".to_owned()
             }
+            Stage::Waiting => task.error = state.obstacle(&task.work).unwrap_or(task.error),
             _ => {}
         }
         task

@@ -29,15 +29,7 @@ pub(crate) fn claims(state: &MetaState, gateway: &Gateway, sessions: &[(VolumeId
 /// `known` volume its name back.
 pub(crate) fn may_open(state: &MetaState, name: &VolumeName, known: Option<VolumeId>) -> Result<(), Refusal> {
     state.require_recovered()?;
-    // Reads of a lost layer fail only once the copysets have the list.
-    if state
-        .volume_named(name)
-        .is_some_and(|volume| volume.has_lost_layer() && !state.errands(volume.id).is_empty())
-    {
-        return Err(Refusal::unavailable(format!(
-            "copysets have yet to hear that this clone has lost its layer, try again: name={name}"
-        )));
-    }
+    state.volume_named(name).map_or(Ok(()), |volume| state.require_loss_known(state.layers(volume)))?;
     match known.and_then(|id| state.volume(id)) {
         Some(volume) if volume.name != *name && is_unheard(state, volume) => {
             Err(Refusal::unavailable(format!(

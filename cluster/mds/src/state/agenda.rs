@@ -32,6 +32,10 @@ const COUNTER: RowId = RowId(0);
 /// Most unfinished tasks, most schedules, and most pins. The leader looks at all of them twice a second.
 const ROWS_MAX: usize = 20_000;
 
+/// Ids for each step of the history, which counts milliseconds. Far more than are used, yet ids stay below 2^53, where readers of JSON
+/// begin to round.
+pub(super) const IDS_PER_MS: u64 = 1000;
+
 /// A row of the table.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -133,7 +137,7 @@ impl MetaState {
 
     /// Rows up to this id are from before the last restore of the metadata. Later ones begin above the ids that the copy does not know.
     fn agenda_floor(&self) -> RowId {
-        RowId(self.history() * super::RESTORE_GAP)
+        RowId(self.history() * IDS_PER_MS)
     }
 
     fn add_to_agenda(&mut self, row: Row) -> RowId {

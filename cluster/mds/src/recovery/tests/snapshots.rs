@@ -1,10 +1,12 @@
 //! Snapshots, rollbacks and clones of which the backup knows nothing, or too much.
 
 use super::*;
+use crate::state::agenda::{AgendaCommand, Work};
 use crate::state::recovery::{Covers, Past, Rollback, ToldLayer};
-use crate::state::snapshots::{Order, SnapshotId};
+use crate::state::snapshots::{Done, Order, SnapshotCommand, SnapshotId};
 
 const A: VolumeId = VolumeId::new(2);
+const B: VolumeId = VolumeId::new(3);
 const CLONE: &str = r#"{"layered":true,"source":{"volume":2},"layer":{"id":{"volume":2,"era":1},"size":2147483648,"segments":[[0,1]]}}"#;
 
 fn volume(id: u64, lineage: &str) -> (Key, String) {
@@ -143,4 +145,95 @@ fn the_layer_of_an_unknown_clone_is_lost_until_its_gateway_tells() {
     assert!(sessions::may_open(&rig.state, &clone.name, None).is_err(), "copysets lack the list");
     rig.log(open_clone(1, &[(2, 2)]));
     assert_eq!(layers(&rig), ["v2@s2"]);
+}
+
+fn plan(rig: &mut Rig, command: AgendaCommand) {
+    rig.state.apply(&Command::Agenda(command.into(), 2)).expect("applied");
+}
+
+#[test]
+fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
+    let cut = r#"{"name":"s","stage":"listed","size":512,"created_ms":1,"layered":true}"#;
+    let snapshot = SnapshotId::new(3, 1);
+    let rows = [
+        volume(3, &CLONE.replacen('{', r#"{"era":2,"#, 1)),
+        (Key::Snapshot(snapshot), cut.into()),
+        volume(4, &CLONE.replace(r#""volume":2"#, r#""volume":3"#)),
+    ];
+    for is_given_up in [false, true] {
+        let mut rig = end(rig(&rows), tells(1, 5, past(4, 4, &[2]), Some(1)));
+        plan(&mut rig, AgendaCommand::Start(Work::Flatten(B)));
+        let readers = |rig: &Rig| {
+            let opens = |id| sessions::may_open(&rig.state, &rig.volume(id).name, None).is_ok();
+            [opens(3), opens(4), rig.state.as_layer(snapshot).is_ok(), rig.state.next_attempt(2).is_some()]
+        };
+        assert_eq!(readers(&rig), [false; 4]);
+        let (order, copysets) = (rig.state.errands(B)[0].order.clone(), vec![CopysetId::new(1)]);
+        let last = match is_given_up {
+            true => Command::Recover { step: Step::GiveUp(copysets), now_ms: 1 },
+            false => Command::Snapshots(SnapshotCommand::Done(vec![Done { volume: B, order, copysets }])),
+        };
+        rig.state.apply(&last).expect("applied");
+        assert_eq!(readers(&rig), [true; 4]);
+    }
+}
+
+#[test]
+fn a_snapshot_from_before_a_flatten_does_not_take_a_forgotten_backup_for_zeros() {
+    let Step::Claims(mut claims) = open_clone(2, &[(4, 1)]) else { unreachable!("a claim") };
+    claims[0].testimony.as_mut().expect("tells").layers[0].segments.insert(1, vec![CopysetId::WORKERS.get()]);
+    let mut rig = rig(&[]);
+    rig.log(Step::Claims(claims));
+    let rig = end(rig, tells(1, 5, past(4, 1, &[]), Some(64)));
+    assert!(rig.state.ready(SnapshotId::new(3, 1)).expect("is found").layered);
+    let clone = rig.volume(3);
+    assert!(clone.has_lost_layer() && layers(&rig).is_empty());
+    assert_eq!(clone.lineage.layer.as_ref().map(|layer| layer.is_backup), Some(false));
+    assert_eq!(sessions::may_open(&rig.state, &clone.name, None), Ok(()));
+}
+
+#[test]
+fn a_flatten_waits_for_a_gateway_that_may_know_other_segments() {
+    for testifies in [false, true] {
+        let mut rig = end(rig(&[volume(3, CLONE)]), tells(1, 5, past(4, 4, &[1]), Some(0)));
+        let renewal = sessions::claims(&rig.state, &"g".into(), &[(B, Epoch::new(5))]);
+        rig.log(Step::Claims(renewal));
+        plan(&mut rig, AgendaCommand::Start(Work::Flatten(B)));
+        assert_eq!(rig.state.next_attempt(2), None);
+        if testifies {
+            rig.log(open_clone(1, &[(2, 1)]));
+        } else {
+            let gateway = crate::state::record::Gateway { level: Level::SNAPSHOTS, .."h".into() };
+            let open =
+                Command::OpenSession { volume: B, epoch: Epoch::new(5), gateway, resumes: false, now_ms: 1 };
+            rig.state.apply(&open).expect("opened");
+        }
+        assert!(rig.state.next_attempt(2).is_some());
+    }
+}
+
+#[test]
+fn a_schedule_spares_what_may_be_a_lost_layer() {
+    let scheduled = [1, 2].map(|era| {
+        let row =
+            format!(r#"{{"name":"s{era}","stage":"listed","size":512,"created_ms":1,"scheduled":true}}"#);
+        (Key::Snapshot(SnapshotId::new(2, era)), row)
+    });
+    let mut rig = end(rig(&scheduled), tells(1, 5, past(4, 1, &[]), Some(1)));
+    plan(&mut rig, AgendaCommand::Schedule(A, None, "every 1h keep 1".parse().expect("a rule")));
+    let ran = AgendaCommand::Ran(rig.state.agenda().last(), None);
+    plan(&mut rig, ran.clone());
+    assert_eq!(titles(&rig), ["v2@s1", "v2@s2"]);
+    rig.log(open_clone(1, &[(2, 2)]));
+    plan(&mut rig, ran);
+    assert_eq!(titles(&rig), ["v2@s2"]);
+}
+
+#[test]
+fn ids_of_tasks_stay_exact_as_numbers_of_json() {
+    let mut rig = rig(&[volume(3, CLONE)]);
+    rig.state.begin_recovery(4_000_000_000_000);
+    let mut rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(0)));
+    plan(&mut rig, AgendaCommand::Start(Work::Flatten(B)));
+    assert!(rig.state.agenda().last().0 < 1 << 53);
 }

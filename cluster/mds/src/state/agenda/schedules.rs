@@ -77,7 +77,9 @@ impl MetaState {
                 .listed_of(*volume)
                 .filter(|(_, row)| row.scheduled)
                 .map(|(id, row)| (row.created_ms, id));
-            rule.expired(made.collect()).into_iter().for_each(|snapshot| self.hide(snapshot));
+            let mut expired = rule.expired(made.collect());
+            expired.retain(|snapshot| !self.may_be_lost_layer(*snapshot));
+            expired.into_iter().for_each(|snapshot| self.hide(snapshot));
         }
         self.change_schedule(id, |schedule| {
             (schedule.last_ms, schedule.next_ms) = (now_ms, schedule.rule.next_after(now_ms));

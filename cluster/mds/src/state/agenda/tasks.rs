@@ -6,6 +6,7 @@ use super::{
 };
 use crate::refusal::Refusal;
 use crate::state::MetaState;
+use crate::state::recovery::Writer;
 use crate::state::rows::Key;
 use spline_types::{Era, VolumeId};
 use std::collections::BTreeSet;
@@ -97,8 +98,24 @@ impl MetaState {
     }
 
     fn may_take(&self, id: RowId, task: &Task) -> bool {
-        let is_rolled_back = matches!(task.work, Work::Flatten(volume) if self.rollback(volume).is_some());
-        task.stage == Stage::Waiting && !is_rolled_back && self.moot(id, task).is_none()
+        task.stage == Stage::Waiting && self.obstacle(&task.work).is_none() && self.moot(id, task).is_none()
+    }
+
+    /// Why no attempt may begin yet.
+    pub fn obstacle(&self, work: &Work) -> Option<String> {
+        let Work::Flatten(id) = work else { return None };
+        let clone = self.volume(*id)?;
+        if self.rollback(*id).is_some() {
+            return Some("it waits for the rollback of the volume".to_owned());
+        }
+        // The places of its empty chunks may be guesses. The gateway's word replaces them, and what was filled there is lost.
+        if clone.writer == Some(Writer::Unheard) && self.predates_restore(clone) {
+            return Some(format!(
+                "the restored metadata does not know whether a gateway still writes to the volume, export it once: name={}",
+                clone.name
+            ));
+        }
+        self.require_loss_known(self.layers(clone)).err().map(|refusal| refusal.message)
     }
 
     pub(super) fn start_task(&mut self, work: Work, now_ms: u64) -> Result<RowId, Refusal> {

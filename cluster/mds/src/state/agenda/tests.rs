@@ -329,7 +329,7 @@ fn restored_metadata_trusts_no_old_attempt_and_removes_nothing_from_the_store() 
     assert_eq!(lab.end(flatten, done()), Stage::Running);
     assert!(lab.chores().is_empty());
     assert_eq!(lab.end(backup, done()), Stage::Failed);
-    assert!(lab.state.agenda.flatten_of(VOLUME).unwrap() > RowId(crate::state::RESTORE_GAP));
+    assert!(lab.state.agenda.flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
 }
 
 #[test]

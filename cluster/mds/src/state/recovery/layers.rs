@@ -12,6 +12,12 @@ use crate::state::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{CopysetId, SegmentIndex, VolumeId};
 
+impl ToldLayer {
+    fn is_backup(&self) -> bool {
+        self.segments.values().flatten().any(|copyset| *copyset == CopysetId::WORKERS.get())
+    }
+}
+
 impl Volume {
     /// Whether a restore has not found out what it was cloned from.
     pub fn has_lost_layer(&self) -> bool {
@@ -20,6 +26,35 @@ impl Volume {
 }
 
 impl MetaState {
+    /// Refuses to hand out a chain with a lost layer while some copyset lacks the list, and would answer its reads with zeros.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub fn require_loss_known<'a>(&self, chain: impl Iterator<Item = &'a Layer>) -> Result<(), Refusal> {
+        let Some(lost) = chain.last().filter(|layer| !layer.is_backup && self.is_dead(layer)) else {
+            return Ok(());
+        };
+        let mut left = self.errands(lost.id.volume).iter().flat_map(|errand| &errand.left);
+        match left.find(|copyset| !self.is_given_up(**copyset)) {
+            None => Ok(()),
+            Some(copyset) => Err(Refusal::unavailable(format!(
+                "a copyset has yet to hear that a clone has lost its layer, try again: clone={} copyset={copyset}",
+                self.title(lost.id)
+            ))),
+        }
+    }
+
+    /// Whether a snapshot may be the layer that some clone has lost. A restore of a newer copy can only bring back one that lives.
+    pub(in crate::state) fn may_be_lost_layer(&self, snapshot: SnapshotId) -> bool {
+        // The history is the time of the last restore.
+        self.snapshot(snapshot).is_some_and(|row| row.created_ms <= self.history())
+            && self.owners().any(Volume::has_lost_layer)
+    }
+
+    fn is_given_up(&self, id: CopysetId) -> bool {
+        self.restored().is_some_and(|restored| restored.given_up.contains(&id))
+    }
+
     /// Takes a gateway's word for the layers and the last cut of a volume. What is dead of that goes with the census.
     pub(super) fn believe_lineage(
         &mut self,
@@ -40,7 +75,7 @@ impl MetaState {
                 // Which backup an id stood for is not known any more, so that layer ends as lost.
                 self.set_layer(
                     clone,
-                    Some(Layer { id: layer.id, size: layer.size, segments, is_backup: false }),
+                    Some(Layer { id: layer.id, size: layer.size, segments, is_backup: layer.is_backup() }),
                 );
             }
             clone = layer.id.volume;
@@ -55,9 +90,7 @@ impl MetaState {
 
     fn find_layer(&mut self, layer: &ToldLayer, now_ms: u64) -> Result<(), Refusal> {
         let id = layer.id.volume;
-        if self.is_unknown(id)
-            && layer.segments.values().flatten().all(|copyset| *copyset != CopysetId::WORKERS.get())
-        {
+        if self.is_unknown(id) && !layer.is_backup() {
             let volume = self.nameless(id, now_ms)?;
             self.put_recovered(volume);
         }
@@ -87,7 +120,12 @@ impl MetaState {
         let Some(volume) = self.owner(id).filter(|_| self.is_recovering()) else { return };
         match &volume.lineage.layer {
             Some(layer) if self.is_dead(layer) && u64::from(whole) >= chunks_of(layer) => {
-                self.set_layer(id, None)
+                // A snapshot dies only when nothing needs it. A layer that is merely forgotten may lie below older snapshots.
+                if layer.is_backup || volume.has_lost_layer() {
+                    self.flattened(id)
+                } else {
+                    self.set_layer(id, None)
+                }
             }
             None if volume.lineage.source.is_none() => {
                 // Its gateway has named no layer, so only snapshots from before a flatten lack one, and only where that has covered.
@@ -112,15 +150,17 @@ impl MetaState {
     }
 
     fn is_dead(&self, layer: &Layer) -> bool {
-        !layer.is_backup && self.snapshot(layer.id).is_none()
+        match layer.is_backup {
+            true => self.agenda.layer(layer.id.volume).is_none(),
+            false => self.snapshot(layer.id).is_none(),
+        }
     }
 
     /// Marks dead layers as lost, after eras were skipped. Places the segments of clones and layers that no copyset has named because
     /// they have no data.
     pub(super) fn end_layers(&mut self, all: &[VolumeId]) {
-        let is_given_up = |id| self.restored().is_some_and(|restored| restored.given_up.contains(&id));
         let usable: Vec<_> =
-            self.copysets().filter(|(id, row)| row.led && !is_given_up(*id)).map(|(id, _)| id).collect();
+            self.copysets().filter(|(id, row)| row.led && !self.is_given_up(*id)).map(|(id, _)| id).collect();
         let mut places = usable.iter().copied().cycle();
         for id in all.iter().copied() {
             self.settle(id);
@@ -128,6 +168,7 @@ impl MetaState {
             let Some(mut layer) = lineage.layer.clone() else { continue };
             if self.is_dead(&layer) {
                 layer.id = SnapshotId::new(id.get(), lineage.era.get() - 1);
+                layer.is_backup = false;
                 self.change_volume(id, |volume| volume.lineage.layer = Some(layer.clone()));
             }
             for (volume, index) in

@@ -56,12 +56,14 @@ impl MetaState {
     /// A snapshot as a layer. Segments that are allocated from now on hold nothing of it.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound`; as [`MetaState::require_loss_known`].
     pub fn as_layer(&self, id: SnapshotId) -> Result<Layer, Refusal> {
         let size = self.ready(id)?.size;
         let all = self.segments(id.volume).map(|(index, _)| index);
         let segments = all.take_while(|index| u64::from(index.get()) * SEGMENT_BYTES < size).collect();
-        Ok(Layer { id, size, segments, is_backup: false })
+        let layer = Layer { id, size, segments, is_backup: false };
+        self.require_loss_known(self.chain(Some(&layer)))?;
+        Ok(layer)
     }
 
     /// What people call the layer below the content of a volume.
