@@ -49,7 +49,7 @@ pub struct ServerState {
     /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
     pub filling: tokio::sync::Mutex<()>,
     /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and each checkpoint syncs.
-    freeing: tokio::sync::Mutex<()>,
+    pub freeing: tokio::sync::Mutex<()>,
 }
 
 impl ServerState {

@@ -12,9 +12,12 @@ use spline_types::{ChunkCommand, Epoch, Era, Fault, Invalid, VolumeId};
 use spline_wire::layered::encode_changes;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::MutexGuard;
 
 /// Pause before a checkpoint that frees space. Deletions come in series, and one checkpoint serves all of them.
 const FREEING_PAUSE: Duration = Duration::from_secs(1);
+/// How often such a checkpoint looks whether the disk is full. Writes use up the last slots within a fraction of a second.
+const FULL_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 impl Copyset {
     /// Logs that of the snapshots before `before` only `eras` live.
@@ -77,12 +80,26 @@ pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<Se
     loop {
         shared.freed.notified().await;
         let removed_at = shared.begun.load(std::sync::atomic::Ordering::Acquire);
-        tokio::time::sleep(FREEING_PAUSE).await;
-        let _turn = server.freeing.lock().await;
+        let _turn = turn_to_free(&shared, &server).await;
         if group.status().applied.is_none_or(|applied| applied.index < removed_at) {
             shared.freed.notify_one();
         } else if shared.store.ending() > 0 && group.save().await.is_err() {
             return;
+        }
+    }
+}
+
+/// Waits for the pause and for other copysets, unless the disk is full. Until the checkpoint, writes still copy what the removed maps
+/// shared. If one of them finds no slot, the checkpoint can not begin any more.
+async fn turn_to_free<'a>(shared: &Shared, server: &'a ServerState) -> Option<MutexGuard<'a, ()>> {
+    let mut turn = std::pin::pin!(async {
+        tokio::time::sleep(FREEING_PAUSE).await;
+        server.freeing.lock().await
+    });
+    loop {
+        let turn = tokio::time::timeout(FULL_LOOK_EVERY, &mut turn).await.ok();
+        if turn.is_some() || shared.store.disk().slabs.full() {
+            return turn;
         }
     }
 }

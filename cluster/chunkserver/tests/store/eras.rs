@@ -7,7 +7,7 @@ use crate::{alone, runtime, until};
 use bytes::Bytes;
 use spline_chunkserver::copyset::{Copyset, Outcome};
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
-use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, Epoch, Era, Fault, Invalid, View};
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View};
 use spline_wire::layered::decode_changes;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -114,6 +114,23 @@ fn a_full_disk_refuses_only_what_needs_a_copy() {
             Ok(Outcome::Done)
         );
         copyset.log_living(chunk(0).volume, Era::new(2), &[]).await.expect("is logged");
+        assert_eq!(write(copyset, era(2), PART, 2).await, Ok(()));
+    });
+}
+
+#[test]
+fn a_full_disk_frees_a_deleted_snapshot_without_waiting_for_other_copysets() {
+    with_a_server(async |server, copyset| {
+        let slabs = &copyset.shared().store.disk().slabs;
+        let all = ChunkCommand { range: ChunkRange::whole(), ..command(ChunkOp::WriteZeroes, era(1), 0) };
+        copyset.execute(all, Bytes::new()).await.expect("writes");
+        write(copyset, era(2), 0, 1).await.expect("takes the last room");
+        until("a full disk", async || slabs.full()).await;
+        copyset.group().checkpoint().await.expect("saves");
+        assert_eq!(write(copyset, era(2), PART, 2).await, Err(Fault::NoSpace));
+        let _of_another = server.state.freeing.lock().await;
+        copyset.log_living(chunk(0).volume, Era::new(2), &[]).await.expect("is logged");
+        until("room", async || !slabs.full()).await;
         assert_eq!(write(copyset, era(2), PART, 2).await, Ok(()));
     });
 }
