@@ -34,6 +34,8 @@ const NAME: &str = "maps-";
 const RECORD_STEP: usize = 4096;
 /// A shorter file is not replaced, because a new one costs another sync.
 const REPLACED_FROM: u64 = 32 << 10;
+/// A file with more bytes for each map is mostly out of date, as after a deletion of snapshots. A map takes 2.2 KiB at most.
+const BYTES_PER_MAP_MAX: u64 = 8 << 10;
 
 /// The part of a map file that a checkpoint names. The default is none, which has no chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -88,7 +90,8 @@ impl MapFile {
     ) -> io::Result<Prefix> {
         if *maps != self.maps || *ages != self.ages {
             let Prefix { number, bytes } = self.prefix;
-            let is_new = bytes == 0 || bytes >= REPLACED_FROM.max(2 * self.first_bytes);
+            let limit = (2 * self.first_bytes).min(maps.len() as u64 * BYTES_PER_MAP_MAX);
+            let is_new = bytes == 0 || bytes >= REPLACED_FROM.max(limit);
             let (number, at, before) =
                 if is_new { (number + 1, 0, &Self::default()) } else { (number, bytes, &*self) };
             let record = encode(before, maps, ages, copyset, number, level);
@@ -248,6 +251,18 @@ mod tests {
             assert!(last.number > 1 && written <= 2 * 30 * RECORD_STEP as u64, "{last:?} written={written}");
             assert_eq!(fs::read_dir(dir)?.count(), 1);
         }
+        Ok(())
+    }
+
+    #[test]
+    fn the_file_shrinks_when_most_maps_are_gone() -> io::Result<()> {
+        let (dir, mut file) = (tempfile::tempdir()?, MapFile::default());
+        let mut store = |count| {
+            let maps = (0..count).map(|index| chunk(index, index)).collect();
+            file.store(&maps, &Newest::new(), dir.path(), COPYSET, Level::FIRST)
+        };
+        assert!(store(1500)?.bytes > REPLACED_FROM);
+        assert_eq!(store(5)?, Prefix { number: 2, bytes: RECORD_STEP as u64 });
         Ok(())
     }
 
