@@ -31,6 +31,8 @@ const MAGIC: &[u8; 8] = b"SPLCSINC";
 pub const FILE_NAME: &str = "arriving";
 /// The file is written after so many more chunks. A restart loses at most these.
 const SAVE_EVERY: usize = 32;
+/// But at most so often in a transfer: it names all maps, and with snapshots there are hundreds for each chunk.
+const SAVES_MAX: usize = 32;
 
 /// What the file names.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -170,7 +172,7 @@ impl Incoming {
     /// If the disk fails or is full.
     pub fn arrived(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
         self.unsaved += 1;
-        if self.unsaved < SAVE_EVERY {
+        if self.unsaved < SAVE_EVERY.max(self.chunks.len() / SAVES_MAX) {
             return Ok(());
         }
         self.save(store, dir, copyset)

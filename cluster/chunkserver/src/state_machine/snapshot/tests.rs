@@ -264,6 +264,20 @@ async fn what_happens_during_a_copy_does_not_get_into_it() {
 }
 
 #[test]
+fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() {
+    let (to, mut incoming, mut saves) = (Replica::new(), Incoming::default(), 0);
+    let Shared { store, dir, .. } = &*to.machine.shared;
+    for index in (0..2048).map(ChunkIndex::new) {
+        incoming.put(store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default()), store);
+    }
+    for _ in 0..2048 {
+        incoming.arrived(store, dir, COPYSET).expect("notes");
+        saves += u32::from(std::fs::remove_file(dir.join(crate::state_machine::incoming::FILE_NAME)).is_ok());
+    }
+    assert_eq!(saves, 32);
+}
+
+#[test]
 fn golden_bytes_of_a_manifest_with_shared_slots() {
     let mut map = Map::default();
     map.put(0, Slot(9), 3);
