@@ -589,7 +589,6 @@ fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport
     if report.leader {
         let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| ReplicaId::from_raw(node.0)).collect();
         let shared = copyset.shared();
-        let fence = shared.fence.read().expect("no panic under the lock");
         if status.is_settled && !status.is_joint {
             report.members = ids(status.voters);
             report.learners = ids(status.learners);
@@ -599,6 +598,8 @@ fn report_of(id: CopysetId, copyset: &Copyset, memory: &Memory) -> CopysetReport
         report.copied = copyset.group().copied_bytes();
         report.orders_done = memory.eras.of(id);
         let asked = memory.reclaims.get(&id).into_iter().flatten().copied();
+        // Taken last, because `apply` waits for it, and counting shared slots takes long.
+        let fence = shared.fence.read().expect("no panic under the lock");
         report.reclaimed = asked.filter(|volume| fence.is_deleted(*volume)).collect();
     }
     report
