@@ -20,6 +20,8 @@ pub(crate) const PARALLEL: usize = 16;
 const OBJECT_BYTES_MAX: usize = 16 << 20;
 /// A request is repeated for so long after its first failure. Longer outages are left to the caller, who can tell the user.
 const RETRY_FOR: Duration = Duration::from_secs(10);
+/// And at least so often, because a single try that hangs outlasts that time.
+const TRIES_MIN: u32 = 3;
 /// The pause before a repetition doubles from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// Larger objects are not read back after they were written, which would double the traffic. Only their length is asked for.
@@ -91,12 +93,13 @@ impl Store {
         op: &'static str,
         request: impl Fn() -> F,
     ) -> Result<T> {
-        let (mut pause, mut first_failure) = (PAUSES.0, None);
+        let (mut pause, mut first_failure, mut tries) = (PAUSES.0, None, 0);
         loop {
+            tries += 1;
             let result = request().await;
             self.metrics.requested(op, result.is_ok());
             let Err(Error::Unavailable(cause)) = result else { return result };
-            if first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_FOR {
+            if first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_FOR && tries >= TRIES_MIN {
                 return Err(Error::Unavailable(format!(
                     "the backup store fails, check it and the way to it: store={} op={op} cause={cause}",
                     self.name
