@@ -36,11 +36,16 @@ impl Survey {
 
     /// Whether a pin's user is an attempt that needs its base no more: it has its manifest, or nobody will ever read one that it writes.
     /// So workers that die leave no pins behind that count.
-    pub(crate) fn is_spent(&self, user: &str) -> bool {
+    fn is_spent(&self, user: &str) -> bool {
         Writer::of_user(user).is_some_and(|writer| {
             self.manifest(writer.id).is_some_and(|manifest| manifest.writer() >= writer)
                 || self.deleted.contains(&writer.id) && !self.pins.contains_key(&writer.id)
         })
+    }
+
+    pub(crate) fn spent_pins(&self) -> Vec<Key> {
+        let pins = self.pins.iter().flat_map(|(id, users)| users.iter().map(move |user| (*id, user)));
+        pins.filter(|(_, user)| self.is_spent(user)).map(|(id, user)| Key::Pin(id, user.clone())).collect()
     }
 
     pub(crate) fn users(&self, id: BackupId) -> impl Iterator<Item = &String> {

@@ -41,6 +41,8 @@ impl Store {
                 shelf.path(key)
             )));
         }
+        // Before anything can fail: one of these may be what keeps a half swept backup counting.
+        each(survey.spent_pins(), |pin| shelf.remove(pin)).await?;
         let needed = Inventory::take(shelf, survey.counted()).await?;
         // Somebody may have opened one of these while it was the latest. Those that came too late may name what is gone.
         let counted = survey.manifests.values().flatten().filter(|key| !survey.is_dead(key.writer().id));
@@ -152,7 +154,7 @@ fn rubbish(
         Some(Key::Object(object) | Key::Damaged(object)) => {
             survey.is_dead(object.writer().id) && !is_named(&object)
         }
-        Some(Key::Pin(_, user)) => survey.is_spent(&user),
+        Some(Key::Pin(..)) => false,
         // It outlives the rest, for a manifest that comes late.
         Some(Key::Deleted(id)) => {
             is_old(item, now) && survey.is_dead(id) && survey.manifest(id).is_none() && !present.contains(&id)

@@ -75,3 +75,18 @@ async fn nothing_is_swept_while_it_is_unknown_what_is_needed() {
     store.put(&format!("{FOLDER}b/future"), &"?".into()).await.unwrap();
     assert!(matches!(sweep(&store).await, Err(Error::Refused(text)) if text.contains("b/future")));
 }
+
+#[tokio::test]
+async fn late_pins_on_a_half_swept_backup_raise_no_alarm_and_go() {
+    let world = World::default();
+    let (store, snapshot) = (world.store(), Volume::new(1 << 30).cut(&[(0, 1)]));
+    snapshot.save(&store).await;
+    store.remove(&world.keys("s/")[0]).await.unwrap();
+    let deletions = (1..=3).map(|id| format!("x/{id:016x}"));
+    for key in deletions.chain((1..3).map(|id| format!("p/{id:016x}-backup-{:016x}-1", id + 1))) {
+        store.put(&format!("{FOLDER}{key}"), &"\n".into()).await.unwrap();
+    }
+    assert!(matches!(sweep(&store).await, Err(Error::Unavailable(_))));
+    sweep(&store).await.unwrap();
+    assert_eq!((world.keys("").len(), store.metrics.damaged_objects.get()), (3, 0));
+}

@@ -85,7 +85,8 @@ async fn assert_space_comes_back(world: &World, snapshots: &[Volume]) {
     }
     // A put that is repeated late brings a clone's pin back. An operator removes it.
     world.state().objects.retain(|key, _| !key.contains("-clone-"));
-    for _ in 0..6 {
+    // Each sweep ends one link of a chain of dead attempts and their pins.
+    for _ in 0..snapshots.len() {
         world.pass_days(31);
         // The refused pin of a dead attempt may hold sweeps up until its backup is given up.
         excuse(sweep(&store).await);
