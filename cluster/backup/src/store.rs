@@ -24,7 +24,7 @@ const RETRY_FOR: Duration = Duration::from_secs(10);
 const TRIES_MIN: u32 = 3;
 /// The pause before a repetition doubles from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// Larger objects are not read back after they were written, which would double the traffic. Only their length is asked for.
+/// Of larger objects only the length is checked after a write, if the way is safe. Reading them back doubles the traffic.
 const READ_BACK_BYTES_MAX: usize = 32 << 10;
 
 /// A line of a listing.
@@ -43,6 +43,10 @@ pub(crate) trait Backend: Send + Sync {
     /// Makes a new store usable.
     fn prepare(&self) -> Answer<'_, ()> {
         Box::pin(async { Ok(()) })
+    }
+    /// Whether bytes may change unnoticed on their way to the store. Then all objects are read back.
+    fn may_alter(&self) -> bool {
+        false
     }
     /// Writes an object durably, and whole or not at all.
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()>;
@@ -116,7 +120,7 @@ impl Store {
         self.repeat("put", || async {
             self.backend.put(key, bytes.clone()).await?;
             self.metrics.sent_bytes.inc_by(bytes.len() as u64);
-            let is_there = match bytes.len() <= READ_BACK_BYTES_MAX {
+            let is_there = match bytes.len() <= READ_BACK_BYTES_MAX || self.backend.may_alter() {
                 true => self.backend.get(key).await?.as_ref() == Some(bytes),
                 false => self.backend.length(key).await? == Some(bytes.len() as u64),
             };

@@ -26,6 +26,8 @@ const CHECK_KEYS: &str = "check the keys in worker.toml, and that they may put, 
 pub(super) struct S3 {
     client: AmazonS3,
     prefix: String,
+    /// Without TLS.
+    is_plain: bool,
 }
 
 impl S3 {
@@ -53,7 +55,7 @@ impl S3 {
                     describe(&error)
                 ))
             })?;
-        Ok(Self { client, prefix: bucket.prefix.clone() })
+        Ok(Self { client, prefix: bucket.prefix.clone(), is_plain })
     }
 
     fn path(&self, key: &str) -> Path {
@@ -96,8 +98,12 @@ fn if_found<T>(result: object_store::Result<T>) -> Result<Option<T>> {
 }
 
 impl Backend for S3 {
+    /// The signature has the body's SHA-256, but not every server compares it. SeaweedFS 4.18 ignores `x-amz-checksum-sha256` as well.
+    fn may_alter(&self) -> bool {
+        self.is_plain
+    }
+
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()> {
-        // The signature covers the SHA-256 of the body, so the server refuses one that was altered on its way.
         Box::pin(async move { self.client.put(&self.path(key), bytes.into()).await.map(drop).map_err(judge) })
     }
 
