@@ -67,10 +67,13 @@ test: cargo tools
 # Runs the power cuts and the tests with real processes on optimised binaries, with more rounds and larger images. Random tests
 # print their seed; SPLINE_SEED=... repeats it.
 soak: cargo tools upgrade
+	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
 	$(CARGO) build --release --workspace --bins --locked
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
 	SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) $(LONG_TESTS)
+	SPLINE_ROUNDS=$(ROUNDS) $(CARGO) test --release --locked -p spline-backup
+	SPLINE_ROUNDS=$(ROUNDS) SPLINE_S3_SERVER=seaweedfs RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) --test snapshots s3::
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
 released: cargo

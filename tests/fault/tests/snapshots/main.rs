@@ -8,6 +8,7 @@ mod history;
 mod lost_cluster;
 mod old_metadata;
 mod replicas;
+mod s3;
 mod schedules;
 mod site;
 mod stage;

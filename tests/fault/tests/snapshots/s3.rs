@@ -1,0 +1,226 @@
+//! `backup_restores` with real workers, and a real S3 server behind a faulty proxy.
+
+mod proxy;
+mod server;
+
+use crate::stage;
+use anyhow::{Context, ensure};
+use proxy::Proxy;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::Value;
+use server::{ACCESS_KEY, BUCKET, SECRET_KEY, Server};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::Kind;
+use spline_harness::{Cluster, Process, rounds, seed, wait_calmly, wait_until};
+use std::collections::BTreeMap;
+
+const EIGHTH: usize = 2 << 20;
+/// Tests write and compare so many bytes at the start of each segment.
+const WINDOW: usize = 4 * EIGHTH;
+
+/// The windows of a volume.
+type Content = Vec<Vec<u8>>;
+
+struct Site {
+    cluster: Cluster,
+    proxy: Proxy,
+    _server: Server,
+    dice: StdRng,
+    volumes: BTreeMap<&'static str, Content>,
+    /// The backups that must count.
+    backups: BTreeMap<String, Content>,
+}
+
+impl Site {
+    /// With the store `s3a`, and one worker.
+    fn start() -> anyhow::Result<(Self, Process)> {
+        let (server, seed) = (Server::start()?, seed()?);
+        println!("SPLINE_SEED={seed}");
+        let (cluster, proxy, dice) =
+            (stage::start()?, Proxy::start(server.address)?, StdRng::seed_from_u64(seed));
+        let mut site = Self {
+            cluster,
+            proxy,
+            _server: server,
+            dice,
+            volumes: BTreeMap::new(),
+            backups: BTreeMap::new(),
+        };
+        let worker = site.worker(1)?;
+        wait_until("the store to be added", RECOVERY_LIMIT, || site.add_store("s3a").map(Some))?;
+        site.proxy.begin_faults(site.dice.random());
+        Ok((site, worker))
+    }
+
+    fn worker(&self, tasks: u32) -> anyhow::Result<Process> {
+        let keys =
+            |store, secret| format!("[keys.{store}]\naccess_key = {ACCESS_KEY:?}\nsecret_key = {secret:?}\n");
+        self.cluster.start_worker(&format!(
+            "tasks = {tasks}\n{}{}",
+            keys("s3a", SECRET_KEY),
+            keys("mistyped", "wrong")
+        ))
+    }
+
+    fn spline(&self, command: &str) -> anyhow::Result<Value> {
+        self.cluster.spline(&command.split(' ').collect::<Vec<_>>())
+    }
+
+    fn add_store(&self, name: &str) -> anyhow::Result<Value> {
+        self.spline(&format!(
+            "backup store add {name} s3://{BUCKET}/{name} --endpoint http://{}",
+            self.proxy.address
+        ))
+    }
+
+    /// Makes a volume with data in each eighth of its windows.
+    fn create(&mut self, volume: &'static str, segments: usize) -> anyhow::Result<()> {
+        self.cluster.create_volume(volume, &format!("{}M", (segments - 1) * 1024 + (WINDOW >> 20)))?;
+        self.volumes.insert(volume, vec![vec![0; WINDOW]; segments]);
+        self.change(volume, &[0, 1, 2, 3])
+    }
+
+    fn change(&mut self, volume: &str, eighths: &[usize]) -> anyhow::Result<()> {
+        let export = self.cluster.export(volume, false)?;
+        let mut client = stage::connect(&export)?;
+        for (segment, window) in self.volumes.get_mut(volume).context("no volume")?.iter_mut().enumerate() {
+            for eighth in eighths {
+                let offset = eighth * EIGHTH + self.dice.random_range(0..256) * 4096;
+                let data = &mut window[offset..][..128 << 10];
+                self.dice.fill(data);
+                client.succeed(Kind::Write, ((segment << 30) + offset) as u64, data.len() as u32, data)?;
+            }
+        }
+        client.close()?;
+        stage::close(&self.cluster, export)
+    }
+
+    /// Returns the ids of the backup and of its task.
+    fn begin(&mut self, volume: &str) -> anyhow::Result<(String, u64)> {
+        let begun = self.spline(&format!("backup create {volume} --to s3a --no-wait"))?;
+        let id = begun["id"].as_str().context("no id")?;
+        self.backups.insert(id.into(), self.volumes[volume].clone());
+        Ok((id.into(), begun["task"].as_u64().context("no task")?))
+    }
+
+    fn wait(&self, task: u64) -> anyhow::Result<Value> {
+        self.spline(&format!("task wait {task}"))
+    }
+
+    fn delete_and_sweep(&mut self, id: &str) -> anyhow::Result<()> {
+        self.backups.remove(id);
+        self.spline(&format!("backup rm {id} --yes"))?;
+        self.spline("backup sweep").map(drop)
+    }
+
+    /// Restores every backup that counts. There must be no others.
+    fn restore_all(&mut self) -> anyhow::Result<()> {
+        let listed = self.spline("backup ls")?;
+        let kept: Vec<_> =
+            listed.as_array().context("no list")?.iter().filter(|one| one["deleted"] == false).collect();
+        ensure!(
+            kept.len() == self.backups.len() && kept.iter().all(|one| one["damaged_objects"] == 0),
+            "{listed}"
+        );
+        for ((id, content), how) in self.backups.iter().zip(["--lazy", "--wait"].iter().cycle()) {
+            let volume = format!("restored-{}", self.dice.random::<u32>());
+            self.spline(&format!("backup restore {id} {volume} {how}"))?;
+            let export = self.cluster.export(&volume, true)?;
+            let mut client = stage::connect(&export)?;
+            for (segment, window) in (0..).zip(content) {
+                let read = client.succeed(Kind::Read, segment << 30, WINDOW as u32, &[])?;
+                ensure!(read == *window, "backup_restores: backup={id} segment={segment} {how}");
+            }
+            client.close()?;
+            stage::close(&self.cluster, export)?;
+            self.spline(&format!("volume rm {volume} --yes"))?;
+        }
+        Ok(())
+    }
+
+    fn delete_all(&mut self) -> anyhow::Result<()> {
+        while let Some((id, _)) = self.backups.pop_first() {
+            self.spline(&format!("backup rm {id} --yes"))?;
+        }
+        wait_calmly("only marks of deletion to be left", RECOVERY_LIMIT, || {
+            self.spline("backup sweep")?;
+            Ok((self.proxy.objects("/") == self.proxy.objects("/x/")).then_some(()))
+        })
+    }
+}
+
+#[test]
+fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow::Result<()> {
+    let (mut site, _first) = Site::start()?;
+    let _second = site.worker(2)?;
+    site.create("vm1", 1)?;
+    let (mut base, task) = site.begin("vm1")?;
+    site.wait(task)?;
+    for round in 0..rounds(2) {
+        site.change("vm1", &[round % 4])?;
+        // The base goes before the manifest arrives, or before the pin does.
+        let (pattern, builds_on) = [("/b/", base.as_str()), ("-backup-", "")][round % 2];
+        site.proxy.hold(pattern);
+        let (id, task) = site.begin("vm1")?;
+        let put = site.proxy.held()?;
+        site.delete_and_sweep(&base)?;
+        drop(put);
+        let task = site.wait(task)?;
+        ensure!(task["outcome"]["base"] == builds_on, "{task}");
+        site.spline("backup sweep")?;
+        site.restore_all()?;
+        base = id;
+    }
+    site.spline("backup verify")?;
+    assert_eq!(site.proxy.end_faults()?, [], "faults that never happened");
+    let refusal = format!("{:#}", site.add_store("mistyped").expect_err("the secret is wrong"));
+    ensure!(refusal.contains("check the keys"), "{refusal}");
+    site.delete_all()
+}
+
+#[test]
+fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Result<()> {
+    let (mut site, mut killed) = Site::start()?;
+    site.create("large", 2)?;
+    site.create("small", 1)?;
+    let (base, task) = site.begin("small")?;
+    site.wait(task)?;
+    site.change("small", &[1])?;
+
+    // One worker stops in the second segment, the other with its manifest under way. Each has room for one task.
+    site.proxy.hold("-1-0 ");
+    let (large, large_task) = site.begin("large")?;
+    let data = site.proxy.held()?;
+    let lists = format!("/s/{large}/");
+    wait_until("the first list", RECOVERY_LIMIT, || Ok((site.proxy.objects(&lists) == 1).then_some(())))?;
+    let mut suspended = site.worker(1)?;
+    site.proxy.hold("/b/");
+    let (small, small_task) = site.begin("small")?;
+    let manifest = site.proxy.held()?;
+    killed.kill9()?;
+    suspended.stop()?;
+
+    let _third = site.worker(2)?;
+    site.delete_and_sweep(&base)?;
+    let (large_task, small_task) = (site.wait(large_task)?, site.wait(small_task)?);
+    ensure!(large_task["attempt"] == 2 && small_task["attempt"] == 2, "{large_task} {small_task}");
+    ensure!(large_task["progress"]["read_bytes"] == WINDOW, "the first segment was read again: {large_task}");
+    site.spline("backup sweep")?;
+
+    // The manifest that arrives now names objects of the deleted base.
+    drop((data, manifest));
+    suspended.cont()?;
+    let manifests = format!("/b/{small}");
+    wait_until("the late manifest", RECOVERY_LIMIT, || {
+        Ok((site.proxy.objects(&manifests) == 2).then_some(()))
+    })?;
+    site.change("small", &[2])?;
+    let (_, task) = site.begin("small")?;
+    ensure!(site.wait(task)?["outcome"]["base"] == *small);
+    site.spline("backup sweep")?;
+    site.restore_all()?;
+    suspended.assert_running()?;
+    site.proxy.end_faults()?;
+    site.delete_all()
+}

@@ -1,0 +1,230 @@
+//! A faulty way to an S3 server. It takes one request on each connection.
+
+use anyhow::ensure;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::wait_until;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
+use std::time::Duration;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Fault {
+    /// 503, and the server hears nothing.
+    Busy,
+    /// 500, after the server has carried it out.
+    Failed,
+    Delayed,
+    /// The server gets it again, some requests later.
+    Repeated,
+    CutAnswer,
+    AlteredAnswer,
+    AlteredRequest,
+    /// 200 to a put that the server never gets.
+    Dropped,
+    /// 404 for an object that may exist.
+    Hidden,
+}
+
+impl Fault {
+    const ALL: [Self; 9] = [
+        Self::AlteredRequest,
+        Self::AlteredAnswer,
+        Self::Dropped,
+        Self::Repeated,
+        Self::Hidden,
+        Self::CutAnswer,
+        Self::Busy,
+        Self::Failed,
+        Self::Delayed,
+    ];
+
+    fn fits(self, line: &str) -> bool {
+        match self {
+            Self::Busy | Self::Failed | Self::Delayed | Self::CutAnswer => true,
+            Self::AlteredRequest => line.starts_with("PUT") && line.contains("/d/"),
+            Self::Dropped => line.starts_with("PUT"),
+            Self::AlteredAnswer | Self::Hidden => line.starts_with("GET") && !line.contains('?'),
+            // The pin of a restore would come back, and wait for an operator.
+            Self::Repeated => {
+                line.starts_with("DELETE")
+                    || line.starts_with("PUT") && (!line.contains("/p/") || line.contains("-backup-"))
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    dice: Option<StdRng>,
+    counts: BTreeMap<Fault, usize>,
+    /// Requests whose last try met a fault. The next one meets none, so nothing may fail.
+    spared: BTreeSet<String>,
+    late: Vec<Vec<u8>>,
+    /// Puts with this in their first line wait until their sender in `held` is dropped.
+    hold: Option<&'static str>,
+    held: Vec<Sender<()>>,
+    /// The paths of the objects that the server has.
+    objects: BTreeSet<String>,
+    has_ended: bool,
+}
+
+impl State {
+    /// For every other request the rarest fault that fits, and the repetition that is due.
+    fn draw(&mut self, line: &str) -> (Option<Fault>, Option<Vec<u8>>) {
+        let Some(dice) = &mut self.dice else { return (None, None) };
+        let late = self.late.pop_if(|_| dice.random_ratio(1, 20));
+        if self.spared.remove(line) || dice.random_ratio(if line.contains('?') { 9 } else { 5 }, 10) {
+            return (None, late);
+        }
+        self.spared.insert(line.into());
+        let fault = Fault::ALL
+            .into_iter()
+            .filter(|fault| fault.fits(line))
+            .min_by_key(|fault| self.counts.get(fault));
+        (fault.inspect(|fault| *self.counts.entry(*fault).or_default() += 1), late)
+    }
+}
+
+struct Way {
+    server: SocketAddr,
+    state: Mutex<State>,
+}
+
+pub(super) struct Proxy {
+    pub(super) address: SocketAddr,
+    way: Arc<Way>,
+}
+
+impl Proxy {
+    pub(super) fn start(server: SocketAddr) -> anyhow::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let way = Arc::new(Way { server, state: Mutex::default() });
+        let proxy = Self { address: listener.local_addr()?, way: way.clone() };
+        thread::spawn(move || {
+            for client in listener.incoming().flatten().take_while(|_| !way.state().has_ended) {
+                let way = way.clone();
+                // An error closes the connection, which is one more fault.
+                thread::spawn(move || way.serve(client));
+            }
+        });
+        Ok(proxy)
+    }
+
+    pub(super) fn begin_faults(&self, seed: u64) {
+        self.way.state().dice = Some(StdRng::seed_from_u64(seed));
+    }
+
+    /// Carries out the remaining repetitions. Returns the faults that never happened.
+    pub(super) fn end_faults(&self) -> anyhow::Result<Vec<Fault>> {
+        self.way.state().dice = None;
+        let late = std::mem::take(&mut self.way.state().late);
+        late.iter().try_for_each(|request| self.way.forward(request).map(drop))?;
+        Ok(Fault::ALL.into_iter().filter(|fault| !self.way.state().counts.contains_key(fault)).collect())
+    }
+
+    /// Keeps the next put back that has `pattern` in its first line.
+    pub(super) fn hold(&self, pattern: &'static str) {
+        self.way.state().hold = Some(pattern);
+    }
+
+    /// Waits for that put. It goes on when the result is dropped, even if its sender is dead by then.
+    pub(super) fn held(&self) -> anyhow::Result<Sender<()>> {
+        wait_until("a put to hold", RECOVERY_LIMIT, || Ok(self.way.state().held.pop()))
+    }
+
+    /// How many objects have `pattern` in their key.
+    pub(super) fn objects(&self, pattern: &str) -> usize {
+        self.way.state().objects.iter().filter(|path| path.contains(pattern)).count()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.way.state().has_ended = true;
+        drop(TcpStream::connect(self.address));
+    }
+}
+
+impl Way {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no thread panics")
+    }
+
+    fn serve(&self, mut client: TcpStream) -> anyhow::Result<()> {
+        let (line, mut request) = receive(&client, true)?;
+        if self.state().hold.take_if(|pattern| line.starts_with("PUT") && line.contains(*pattern)).is_some() {
+            let (sender, release) = channel();
+            self.state().held.push(sender);
+            release.iter().for_each(drop);
+            return Ok(client.write_all(&self.forward(&request)?)?);
+        }
+        let (fault, late) = self.state().draw(&line);
+        late.iter().try_for_each(|request| self.forward(request).map(drop))?;
+        let made_up = |status| {
+            format!("HTTP/1.1 {status}\r\nETag: \"0\"\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+                .into_bytes()
+        };
+        // Another bit each way, or the answer would undo what happened to the request.
+        let alter = |bytes: &mut [u8], bit: u8| bytes.last_mut().into_iter().for_each(|last| *last ^= bit);
+        match fault {
+            Some(Fault::Delayed) => thread::sleep(Duration::from_millis(50)),
+            Some(Fault::Repeated) => self.state().late.push(request.clone()),
+            Some(Fault::AlteredRequest) => alter(&mut request, 1),
+            _ => (),
+        }
+        let mut answer = match fault {
+            Some(Fault::Busy) => made_up("503 Slow Down"),
+            Some(Fault::Dropped) => made_up("200 OK"),
+            Some(Fault::Hidden) => made_up("404 Not Found"),
+            _ => self.forward(&request)?,
+        };
+        match fault {
+            Some(Fault::Failed) => answer = made_up("500 Internal Server Error"),
+            Some(Fault::CutAnswer) => answer.truncate(answer.len() * 9 / 10),
+            Some(Fault::AlteredAnswer) => alter(&mut answer, 2),
+            _ => (),
+        }
+        Ok(client.write_all(&answer)?)
+    }
+
+    fn forward(&self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let mut server = TcpStream::connect(self.server)?;
+        server.set_read_timeout(Some(RECOVERY_LIMIT))?;
+        server.write_all(request)?;
+        let (_, answer) = receive(&server, !request.starts_with(b"HEAD"))?;
+        let words: Vec<_> =
+            request.split(|byte| *byte == b' ').take(2).map(String::from_utf8_lossy).collect();
+        match (&*words[0], answer.starts_with(b"HTTP/1.1 20")) {
+            ("PUT", true) => self.state().objects.insert(words[1].to_string()),
+            ("DELETE", true) => self.state().objects.remove(&*words[1]),
+            _ => false,
+        };
+        Ok(answer)
+    }
+}
+
+/// A request or an answer: its first line, and all of it with `Connection: close`, which is not signed. Does not wait for the end of the
+/// connection, which SeaweedFS sometimes keeps open all the same.
+fn receive(peer: &TcpStream, has_body: bool) -> anyhow::Result<(String, Vec<u8>)> {
+    let (mut peer, mut head, mut body) = (BufReader::new(peer), String::new(), Vec::new());
+    while !head.ends_with("\r\n\r\n") {
+        ensure!(peer.read_line(&mut head)? > 0, "closed");
+    }
+    let fields = if has_body { head.to_lowercase() } else { String::new() };
+    if let Some(length) = fields.lines().find_map(|line| line.strip_prefix("content-length: ")) {
+        body = vec![0; length.parse()?];
+        peer.read_exact(&mut body)?;
+    }
+    // Only XML comes in chunks.
+    while fields.contains("transfer-encoding: chunked") && !body.ends_with(b"0\r\n\r\n") {
+        ensure!(peer.read_until(b'\n', &mut body)? > 0, "closed");
+    }
+    let message = [head.trim_end().as_bytes(), b"\r\nconnection: close\r\n\r\n", &body].concat();
+    Ok((head.lines().next().unwrap_or_default().into(), message))
+}
