@@ -4,7 +4,7 @@ use crate::args::value;
 use crate::mds::{MdsClient, backups::VolumeBackup};
 use crate::output::{Output, ago, table, unix_ms};
 use spline_types::{ByteSize, VolumeName};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Digits of a cluster's id that are shown: enough to tell those of one store apart.
 const CLUSTER_DIGITS: usize = 8;
@@ -22,7 +22,7 @@ pub struct Wanted {
     // An empty one, from a script's variable, would match all.
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     cluster: Option<String>,
-    /// Only the newest one of each volume that is neither deleted nor known to be damaged
+    /// Only the newest one for each volume's name that is neither deleted nor known to be damaged
     #[arg(long)]
     latest: bool,
 }
@@ -35,6 +35,15 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
             output.warn(&format!("a damaged backup is left out: backup={} volume={}", it.id, it.volume));
         }
         found = latest(found);
+        found.sort_by_key(|it| std::cmp::Reverse(it.created_unix_ms));
+        let mut names = BTreeSet::new();
+        for it in found.extract_if(.., |it| !names.insert((it.cluster.clone(), it.volume.clone()))) {
+            output.warn(&format!(
+                "an earlier volume of this name is left out: backup={} volume={}",
+                it.id, it.volume
+            ));
+        }
+        found.reverse();
     }
     output.print(&found, |found| list(found, unix_ms()))
 }

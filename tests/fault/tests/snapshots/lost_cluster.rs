@@ -31,6 +31,9 @@ fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
     let web = Model::create(&old, "web", 18 * MIB, &[(512, MIB), (17 * MIB, 4096)])?;
     old.spline(&["clone", "web", "db"])?;
     follow(before, &old, store.path())?;
+    // The store now has two volumes of this name, and the later one counts.
+    old.spline(&["volume", "rm", "db", "--yes"])?;
+    old.spline(&["clone", "web", "db"])?;
     let db = web.changed(&old, "db", &[(4 * MIB, 4096)])?;
     let pinned = id_of(&old.spline(&["backup", "create", "db"])?)?;
     old.spline(&["backup", "restore", &pinned, "trial", "--lazy"])?;
