@@ -168,8 +168,17 @@ impl Tasks {
     /// Deletes a backup. Volumes that were restored from it read on. Returns whether it was there.
     pub async fn delete_backup(&self, store: &str, id: &str) -> Result<bool, Refusal> {
         self.may_change("a backup").await?;
-        let Some(backup) = self.find(store, id).await?.filter(|backup| !backup.deleted) else {
-            return Ok(false);
+        let mut copies = self.find(store, id, |_| false).await?;
+        copies.retain(|copy| !copy.deleted);
+        let backup = match &copies[..] {
+            [] => return Ok(false),
+            [only] => only,
+            [one, other, ..] => {
+                return Err(Refusal::precondition(format!(
+                    "several stores have this backup, name one with --store: backup={id} stores={},{}",
+                    one.address.store, other.address.store
+                )));
+            }
         };
         self.ask(&backup.address.store, Question::Delete(backup.address.clone())).await?;
         tracing::info!(backup = id, store = backup.address.store, "backup deleted");

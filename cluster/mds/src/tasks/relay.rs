@@ -126,8 +126,13 @@ impl Tasks {
         Ok(backups)
     }
 
-    /// Looks for a backup. A store that fails matters only if no other has it.
-    pub(super) async fn find(&self, store: &str, id: &str) -> Result<Option<Listed>, Refusal> {
+    /// Looks for the copies of a backup, until one `is_enough`. A store that fails matters only if no other has a copy.
+    pub(super) async fn find(
+        &self,
+        store: &str,
+        id: &str,
+        is_enough: impl Fn(&Listed) -> bool,
+    ) -> Result<Vec<Listed>, Refusal> {
         if id.len() != ID_DIGITS || !id.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(Refusal::invalid(format!(
                 "not the id of a backup: value={:?}; use the {ID_DIGITS} hex digits that `spline backup ls` shows",
@@ -144,20 +149,21 @@ impl Tasks {
         let stores = self.stores_meant(store).await?;
         let mut answers: FuturesUnordered<_> =
             stores.iter().map(|store| self.listed(store, Question::Find(id.to_owned()))).collect();
-        let mut otherwise = Ok(None);
+        let (mut copies, mut failure) = (Vec::new(), None);
         while let Some(answer) = answers.next().await {
             match answer.map(|backups| backups.into_iter().find(|backup| backup.address.id == id)) {
-                Ok(None) => {}
-                Ok(found) => return Ok(found),
-                failed => otherwise = failed,
+                Ok(Some(copy)) if is_enough(&copy) => return Ok(vec![copy]),
+                Ok(copy) => copies.extend(copy),
+                Err(refusal) => failure = Some(refusal),
             }
         }
-        otherwise
+        failure.filter(|_| copies.is_empty()).map_or(Ok(copies), Err)
     }
 
-    /// Like [`Self::find`], for a backup that must exist.
+    /// A copy of a backup that is not deleted; a sound one, if there is any.
     pub(super) async fn existing(&self, store: &str, id: &str) -> Result<Listed, Refusal> {
-        self.find(store, id).await?.filter(|backup| !backup.deleted).ok_or_else(|| {
+        let copies = self.find(store, id, |copy| !copy.deleted && copy.damaged_objects == 0).await?;
+        copies.into_iter().find(|backup| !backup.deleted).ok_or_else(|| {
             Refusal::not_found(format!(
                 "no such backup, see `spline backup ls` and `spline backup store ls`: backup={id}"
             ))

@@ -97,7 +97,8 @@ impl Tasks {
                 "a restored volume or a running backup of this cluster needs the pin, which then goes by itself: pin={user:.64}"
             )));
         }
-        let found = self.find(store, id).await?.filter(|backup| backup.pins.iter().any(|pin| pin == user));
+        let has_pin = |backup: &Listed| backup.pins.iter().any(|pin| pin == user);
+        let found = self.find(store, id, has_pin).await?.into_iter().find(has_pin);
         let Some(Listed { address, .. }) = found else { return Ok(false) };
         self.ask(&address.store, Question::Unpin(address.clone(), user.to_owned())).await?;
         tracing::info!(backup = id, pin = user, "pin removed");

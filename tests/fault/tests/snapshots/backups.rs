@@ -29,6 +29,10 @@ fn a_second_backup_sends_only_changes_and_deletion_empties_the_store() -> anyhow
     ensure!(objects(&site.store, "/d/")?.len() == 17);
     site.restores_to(&first, &before)?;
 
+    let copy = site.cluster.add_store("copy")?;
+    spline_harness::Tool::new("cp").args(["-aT"]).args([&site.store, &copy]).run()?;
+    site.says(&format!("backup rm {first} --yes"), 1, "--store")?;
+    site.run("backup store rm copy")?;
     site.says(&format!("backup rm {first}"), 2, "--yes")?;
     site.run(&format!("backup rm {first} --yes"))?;
     wait_until("the replaced eighth to be swept", RECOVERY_LIMIT, || {
