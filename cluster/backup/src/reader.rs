@@ -1,8 +1,10 @@
 //! Reads a backup like a volume. Every byte was compared with its hash: what is missing or damaged is an error, never zeros.
 
 use crate::format::{Manifest, Segment};
+use crate::inventory::mark_damage;
 use crate::key::Object;
 use crate::shelf::Shelf;
+use crate::survey::Survey;
 use crate::{BackupRef, Cache, Error, Info, Result, Store};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -104,12 +106,30 @@ impl Reader {
             .map(|segment| (index, segment, eighth))
     }
 
+    /// Marks an object that turns out to be damaged, so that the next backup does not inherit it.
+    async fn noting<T>(&self, key: Object, read: impl Future<Output = Result<T>>) -> Result<T> {
+        let (read, shelf) = (read.await, &self.0.shelf);
+        if matches!(read, Err(Error::Damaged(_))) {
+            let note = async {
+                if !shelf.survey_of(&["x/"]).await?.damaged.contains(&key) {
+                    mark_damage(shelf, [key].into(), Survey::counted).await?;
+                }
+                Ok::<_, Error>(())
+            };
+            if let Err(error) = Box::pin(note).await {
+                tracing::warn!(%error, "damage can not be marked, run spline backup verify");
+            }
+        }
+        read
+    }
+
     /// The bytes of a piece. Zeros at its end may be left out.
     async fn piece(&self, piece: Range<u64>) -> Result<Bytes> {
         let Open { shelf, cache, .. } = &*self.0;
         let Some((index, segment, eighth)) = self.stored(piece.start) else { return Ok(Bytes::new()) };
         let key = Object::List(segment.writer, index);
-        let list = cache.lists.get(key, async { shelf.list(key).await.map(Arc::new) }).await?;
+        let list =
+            cache.lists.get(key, async { self.noting(key, shelf.list(key)).await.map(Arc::new) }).await?;
         let entry = *list.get(&eighth).ok_or_else(|| {
             Error::Damaged(format!(
                 "a list does not fit its manifest, restore another backup: key={} eighth={eighth}",
@@ -117,7 +137,7 @@ impl Reader {
             ))
         })?;
         let key = Object::Data(entry.writer, index, eighth);
-        let data = cache.data.get(key, shelf.data(key, entry)).await?;
+        let data = cache.data.get(key, self.noting(key, shelf.data(key, entry))).await?;
         let place = |offset: u64| ((offset - piece.start / EIGHTH * EIGHTH) as usize).min(data.len());
         Ok(data.slice(place(piece.start)..place(piece.end)))
     }

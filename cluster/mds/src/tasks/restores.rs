@@ -30,6 +30,12 @@ impl Tasks {
         if !existed {
             self.context.ledger.peek(check_count)?;
             let backup = self.existing(store, id).await?;
+            if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
+                return Err(Refusal::precondition(format!(
+                    "the backup is damaged; restore another one, or add --lazy to read what is left: backup={id} objects={}",
+                    backup.damaged_objects
+                )));
+            }
             match self.pin_and_clone(&backup, new_clone(&backup, name, size)?, lazy).await {
                 Ok(()) => tracing::info!(%name, backup = id, lazy, "volume restored"),
                 Err(refusal)

@@ -133,11 +133,12 @@ fn damage_is_found_and_never_read_and_the_next_backup_is_sound() -> anyhow::Resu
     bytes[1000] ^= 1;
     std::fs::write(first_eighth, bytes)?;
 
-    site.says(&format!("backup verify {first}"), 1, "objects=1")?;
-    ensure!(site.run("backup ls vm")?[0]["damaged_objects"] == 1);
     let export = site.cluster.export("hurt", false)?;
     let mut client = stage::connect(&export)?;
     ensure!(client.call(Kind::Read, 0, 4096, &[])?.0 == errno::EIO);
+    ensure!(site.run("backup ls vm")?[0]["damaged_objects"] == 1);
+    site.says(&format!("backup verify {first}"), 1, "objects=1")?;
+    site.says(&format!("backup restore {first} whole"), 1, "--lazy")?;
     model.check(&mut client, 2 * MIB, 19 * MIB)?;
     site.says("flatten hurt", 1, "damaged")?;
 
