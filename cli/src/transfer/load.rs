@@ -61,7 +61,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
     let outcome = if let Some(result) = result
         && let Some(reader) = if_found(cluster.open(result).await)?
     {
-        loader.confirm(result, &reader).await?
+        loader.confirm(result, &reader, from.as_ref(), output).await?
     } else if let Some(from) = &from {
         loader.update(from).await?
     } else {
@@ -113,9 +113,26 @@ async fn exists(
 
 impl Loader<'_> {
     /// Checks that what has the name of the result also has its content.
-    async fn confirm(&mut self, name: &VolumeName, reader: &SnapshotReader) -> anyhow::Result<Outcome> {
-        let agrees = self.interrupt.or(compare::agrees(reader, &mut self.source)).await;
-        reader.close().await;
+    async fn confirm(
+        &mut self,
+        name: &VolumeName,
+        reader: &SnapshotReader,
+        from: Option<&VolumeName>,
+        output: Output,
+    ) -> anyhow::Result<Outcome> {
+        let base = match from {
+            Some(from) => if_found(self.cluster.open(from).await)?,
+            None => None,
+        };
+        if let (Some(from), None) = (from, &base) {
+            output.warn(&format!(
+                "the diff's first snapshot does not exist, so only its records are compared: snapshot={from}"
+            ));
+        }
+        let agrees = self.interrupt.or(compare::agrees(reader, base.as_ref(), &mut self.source)).await;
+        for reader in base.iter().chain([reader]) {
+            reader.close().await;
+        }
         ensure!(agrees.context(UNCHANGED)??, differs(name));
         Ok(Outcome::Existed)
     }

@@ -1,5 +1,6 @@
 //! Whether a snapshot is what loading a source would make. Changes nothing.
 
+use super::resume::catch_up;
 use super::volume_size;
 use crate::transfer::Format;
 use crate::transfer::image::Image;
@@ -8,12 +9,26 @@ use crate::transfer::source::Source;
 use futures_util::TryStreamExt;
 use spline_client::SnapshotReader;
 
-/// Compares size and content. Of a diff with a first snapshot, only what its records name. Where records overlap, a difference may be missed.
-pub(super) async fn agrees(reader: &SnapshotReader, source: &mut Source) -> anyhow::Result<bool> {
+/// Compares size and content. Of a diff whose first snapshot, the `base`, is gone, only what its records name.
+/// Where records overlap, a difference may be missed.
+pub(super) async fn agrees(
+    reader: &SnapshotReader,
+    base: Option<&SnapshotReader>,
+    source: &mut Source,
+) -> anyhow::Result<bool> {
+    let mut doubted = Vec::new().into_iter();
+    if let Some(base) = base {
+        source.pad_to(base.geometry().size);
+        let Some(missing) = catch_up(base, reader, source).await? else { return Ok(false) };
+        doubted = missing.into_iter();
+    }
     let (image, is_whole) = (Image::of(reader).await?, source.from.is_none());
     // A byte that differs, unless a later record covers it.
     let (mut suspect, mut reached) = (None, 0);
-    while let Some(piece) = source.next().await? {
+    while let Some(piece) = match doubted.next() {
+        None => source.next().await?,
+        piece => piece,
+    } {
         suspect = suspect.filter(|offset| !piece.range.contains(offset));
         if suspect.is_none() {
             suspect = first_difference(&image, &piece).await?;

@@ -75,6 +75,10 @@ fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
             "spline volume save vm1@{to} - --format rbd-diff {since} | spline volume load - copy"
         ))?;
         compare(&it.sh, &format!("copy@{to}"), "model")?;
+        if !from.is_empty() {
+            it.diff([&from, &to], size, &[])?;
+            it.sh.refuses("volume load diff vm1", 3, "is not what this would make")?;
+        }
         from = to;
     }
     Ok(())
