@@ -113,7 +113,13 @@ impl FromStr for Rule {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let lower = text.to_ascii_lowercase().replace(',', " ");
-        parse(&lower.split_whitespace().collect::<Vec<_>>()).map_err(|why| {
+        // Taken for minutes, a month would expire the whole history at once.
+        let parsed = match text.split([' ', ',']).any(|word| word.trim_start_matches(char::is_numeric) == "M")
+        {
+            true => Err("M could mean minutes or months, write m or 30d"),
+            false => parse(&lower.split_whitespace().collect::<Vec<_>>()),
+        };
+        parsed.map_err(|why| {
             format!(
                 "{why}: schedule={:?}; write it like \"every 1h keep 24 hourly 7 daily\", \"every day at 02:00 keep 7\", or \"off\"",
                 text.chars().take(128).collect::<String>()

@@ -44,6 +44,7 @@ fn a_wrong_rule_is_told_what_is_wrong() {
         ("every 5 keep 1", "takes an interval"),
         ("every 5ms keep 1", "takes an interval"),
         ("every month keep 1", "takes an interval"),
+        ("every 1M keep 1", "minutes or months"),
         ("every 0s keep 1", "from 1s"),
         ("every 4000000000w keep 1", "to 366d"),
         ("every 1h at 02:00 keep 1", "whole days"),
