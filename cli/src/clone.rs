@@ -23,6 +23,9 @@ pub enum CloneCommand {
         /// The new volume's size; must not be smaller than the source (default: that of the source)
         #[arg(long)]
         size: Option<ByteSize>,
+        /// Changes nothing: it is ready when the command returns
+        #[arg(long)]
+        no_wait: bool,
     },
     /// List the clones that need a snapshot, or any snapshot of a volume
     #[command(after_help = "Example:\n  spline children debian@golden")]
@@ -43,7 +46,7 @@ pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyho
             Err(WrongUsage("a clone can not be smaller than its source, leave --size out: size=0".into())
                 .into())
         }
-        CloneCommand::Clone { source, name, size } => {
+        CloneCommand::Clone { source, name, size, .. } => {
             output.print(&client.create_clone(&source, &name, size).await?, |cloned| {
                 let since = if cloned.existed { ", exists already" } else { "" };
                 format!("{name}  {}  clone of {source}{since}", ByteSize(cloned.volume.size_bytes))

@@ -32,6 +32,9 @@ pub enum SnapshotCommand {
         /// Take a volume from a gateway that does not respond; only if that host is gone for good
         #[arg(long)]
         force: bool,
+        /// Changes nothing: it is ready when the command returns
+        #[arg(long)]
+        no_wait: bool,
     },
     /// List snapshots, the oldest of each volume first
     #[command(alias = "list", after_help = "Example:\n  spline snapshot ls vm1")]
@@ -108,7 +111,9 @@ pub struct RollBack {
 pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
-        SnapshotCommand::Create { names, force } => output.print(&client.cut(&names, force).await?, created),
+        SnapshotCommand::Create { names, force, .. } => {
+            output.print(&client.cut(&names, force).await?, created)
+        }
         SnapshotCommand::Ls { volume, all } => {
             let mut found = client.snapshots(volume.as_ref(), all).await?;
             found.sort_by(|a, b| a.volume.cmp(&b.volume));
