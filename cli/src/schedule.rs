@@ -30,9 +30,13 @@ pub(crate) async fn run(
         found.retain(|it| store.as_ref().is_none_or(|store| store.is_empty() || *store == it.store));
         return output.print(&found, |found| list(found, unix_ms()));
     }
+    let is_every_store = store.as_deref() == Some("");
     let set = client.set_schedule(volume.clone(), store, wanted.rule.join(" ")).await?;
     output.print(&set, |set| match set {
         Some(_) => list(set.as_slice(), unix_ms()),
+        None if is_every_store => {
+            format!("the schedules of {volume} are off for all stores; what they have made stays")
+        }
         None => format!("the schedule of {volume} is off; what it has made stays"),
     })
 }
