@@ -34,6 +34,8 @@ const CHECK_VOLUME: (&str, ByteSize) = ("check", ByteSize(1 << 30));
 const BLOCK_BYTES: u32 = 512;
 /// Longest wait for all parts to serve. Usually they need a second, but a busy machine must not fail a demonstration.
 const START_LIMIT: Duration = Duration::from_secs(60);
+/// Longest wait for threads after all parts have stopped. One that hangs in a backup directory must not keep the process alive.
+const END_LIMIT: Duration = Duration::from_secs(5);
 
 /// Runs the cluster until Ctrl-C, or until the check is done.
 ///
@@ -49,6 +51,7 @@ pub fn run(wanted: &args::Dev, output: Output) -> anyhow::Result<()> {
     let stop = Stop::install().context("can not handle SIGTERM and SIGINT")?;
     let outcome = serve(wanted, output, &dir, &runtime, began, &parts, stop);
     runtime.block_on(parts.shutdown());
+    runtime.shutdown_timeout(END_LIMIT);
     outcome
 }
 
