@@ -2,13 +2,12 @@
 //!
 //! Called by [`super::map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is equal on all replicas.
 //!
-//! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth | with flag 2: the cover, as in
-//! [`spline_wire::layered`]. Without flag 1 all eras are 1.
+//! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth | with flag 2: the cover,
+//! u8 0 (none), 1 (all), or 2 and 64 words u64. Without flag 1 all eras are 1.
 
 use bytes::{Buf, BufMut};
 use spline_types::limits::EIGHTH_BYTES;
 use spline_types::{ChunkId, ChunkRange, Cover, Era};
-use spline_wire::layered::{encode_cover, take_cover};
 use std::fmt;
 
 const ERAS: u8 = 1;
@@ -118,7 +117,14 @@ impl History {
             self.changed.iter().for_each(|era| out.put_u64_le(era.get()));
         }
         if let Some(cover) = &self.cover {
-            out.put_slice(&encode_cover(cover));
+            match **cover {
+                Cover::NONE => out.put_u8(0),
+                Cover::ALL => out.put_u8(1),
+                Cover(words) => {
+                    out.put_u8(2);
+                    words.into_iter().for_each(|word| out.put_u64_le(word));
+                }
+            }
         }
     }
 
@@ -139,7 +145,12 @@ impl History {
             }
         }
         if flags & COVER != 0 {
-            history.cover = Some(Box::new(take_cover(body).map_err(|error| format!("cover: {error}"))?));
+            history.cover = Some(Box::new(match body.try_get_u8().map_err(short)? {
+                0 => Cover::NONE,
+                1 => Cover::ALL,
+                2 if body.len() >= size_of::<Cover>() => Cover(std::array::from_fn(|_| body.get_u64_le())),
+                form => return Err(format!("cover is not valid: form={form} bytes={}", body.len())),
+            }));
         }
         Ok(history)
     }
