@@ -5,10 +5,8 @@
 
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, Segments, is_zero};
-use crate::meta::MetaError;
-use crate::transport::{Network, Transport, layers_of, segments_of};
+use crate::transport::{Network, Transport};
 use crate::volume::{Session, Span};
-use spline_rpc::mds as pb;
 use spline_types::limits::{CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Extent, Fault, OnUnavailable, VolumeId,
@@ -29,25 +27,20 @@ impl std::fmt::Debug for Flattener {
     }
 }
 
-impl ClusterClient {
-    /// Prepares to flatten a clone, whose segments and layers the metadata server has told.
-    ///
-    /// # Errors
-    /// `BadReply` if they are invalid.
-    pub fn flattener(
-        &self,
-        volume: VolumeId,
-        segments: Vec<pb::Segment>,
-        layers: Vec<pb::Layer>,
-    ) -> Result<Flattener, MetaError> {
-        let bad = |what| MetaError::BadReply { address: self.config().mds.join(","), what };
-        let (segments, layers) = (segments_of(segments).map_err(bad)?, layers_of(layers).map_err(bad)?);
-        let session = Arc::new(self.data_path(OnUnavailable::Wait, layers));
-        Ok(Flattener { volume, segments: Arc::new(segments), session })
-    }
-}
-
 impl Flattener {
+    pub(crate) fn new(
+        cluster: &ClusterClient,
+        volume: VolumeId,
+        segments: Segments,
+        layers: Arc<[Layer]>,
+    ) -> Self {
+        Self {
+            volume,
+            segments: Arc::new(segments),
+            session: Arc::new(cluster.data_path(OnUnavailable::Wait, layers)),
+        }
+    }
+
     /// The chunks that have a layer below them, in order. When all are filled, the clone needs no layer.
     pub fn chunks(&self) -> Vec<ChunkIndex> {
         self.session.layers.iter().take(1).flat_map(Layer::chunks).collect()

@@ -5,8 +5,6 @@ mod mds;
 #[cfg(test)]
 pub(crate) mod simulated;
 
-pub(crate) use mds::eras::{layers_of, segments_of};
-
 use crate::client::ClientConfig;
 use crate::eras::SessionEra;
 use crate::meta::{MetaError, RouteUpdate};

@@ -2,7 +2,7 @@
 //!
 //! Answers of another cluster than that of this client's sessions are ignored ([`home`]).
 
-pub(super) mod eras;
+mod eras;
 mod home;
 mod place;
 mod seen;
