@@ -245,6 +245,9 @@ impl StateMachine for CopysetMachine {
             }
             self.shared.begun.store(last.index, Ordering::Release);
         }
+        if batch.len() > 1 {
+            may_wait(|| self.read_ahead(&batch));
+        }
         let mut answers = Vec::with_capacity(batch.len());
         for (position, command) in batch {
             answers.push(encode_answer(self.apply_one(position, command).await?));

@@ -7,10 +7,12 @@ use crate::annex;
 use crate::command::{Command, decode_eras, fits};
 use crate::fence::FenceTable;
 use crate::store::chunk_store::{Change, Placed};
+use crate::store::map::parts_of;
 use crate::store::threads::may_wait;
 use crate::store::{Merge, Patience, StoreError};
 use spline_raft::{LogCommand, LogPosition};
-use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Epoch, Era, Fault, Invalid, VolumeId};
+use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Cover, Epoch, Era, Fault, Invalid, VolumeId};
 use std::any::Any;
 use std::io;
 use std::sync::Arc;
@@ -23,6 +25,20 @@ const INLINE_BYTES: usize = 128 << 10;
 type Applied = io::Result<Result<(), Fault>>;
 
 impl CopysetMachine {
+    /// Starts the reads for all parts that the small writes of a batch will copy. One after the other, each would wait for the disk.
+    pub(super) fn read_ahead(&self, batch: &[(LogPosition, LogCommand)]) {
+        for (_, logged) in batch {
+            if (1..CHUNK_PART_BYTES as usize).contains(&logged.payload.len())
+                && let Ok(Command::Chunk(command)) = Command::decode(&logged.meta)
+                && command.view.era > Era::FIRST
+                && let Some(chunk) = self.shared.store.get(command.chunk)
+            {
+                let now = self.fence(|fence| fence.eras_of(command.chunk.volume).moment(command.view.era));
+                parts_of(&Cover::blocks_of(command.range)).for_each(|part| chunk.read_ahead(part, now));
+            }
+        }
+    }
+
     pub(super) async fn apply_one(&self, position: LogPosition, logged: LogCommand) -> Applied {
         let invalid = |why| {
             io::Error::new(

@@ -1,12 +1,15 @@
-//! The disk's part in copying a chunk to another replica.
+//! The disk's part in copying a chunk to another replica, or a part to another slot.
 //!
-//! Called by the snapshot and by mending. Must not know: the network, throttling.
+//! Called by the state machine and by mending. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
-use crate::store::history::History;
+use crate::store::history::{History, Moment};
 use crate::store::map::{Map, PART_BLOCKS, Place, Run, Start, parts_of, within};
+use crate::store::slab::SLOT_BYTES;
 use crate::store::{MapId, Patience, StoreError, block_io, checksum};
+use rustix::fs::{Advice, fadvise};
 use std::io;
+use std::num::NonZero;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -20,6 +23,17 @@ pub struct Blocks {
 }
 
 impl Chunk {
+    /// Asks the kernel to read a part if a write to it must copy it. Only a hint, so it never waits and never fails.
+    pub fn read_ahead(&self, part: usize, now: Moment) {
+        if let Ok(map) = self.map_within(Patience::Inline)
+            && let Place::At(slot) = map.place(part)
+            && (map.history.is_needed(now) || self.slabs.is_shared(slot))
+            && let Ok(Some((file, at))) = self.locate(slot, 0, Patience::Inline)
+        {
+            let _ = fadvise(&file, at, NonZero::new(SLOT_BYTES), Advice::WillNeed);
+        }
+    }
+
     /// Returns the map, after the slabs have got the checksums of its slots.
     ///
     /// # Errors
