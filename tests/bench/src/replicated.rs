@@ -66,10 +66,7 @@ impl Side {
         match self {
             Self::Ceph { config, .. } => fio::fill_image(config, "bench", &fill, span),
             Self::Ours { export, .. } => {
-                let logged = Workload { block_bytes: 32 << 10, depth: 32, ..fill };
-                for done in (0..GROWN_LOG_BYTES).step_by(span as usize) {
-                    fio::fill(&export.uri(), &logged, span.min(GROWN_LOG_BYTES - done))?;
-                }
+                grow_logs(export, span)?;
                 fio::fill(&export.uri(), &fill, span)
             }
         }
@@ -81,6 +78,14 @@ impl Side {
             Self::Ours { export, .. } => fio::run(&export.uri(), workload, run.span, run.seconds),
         }
     }
+}
+
+/// Writes to the first `span` bytes of an export until the logs have their lasting size.
+pub(crate) fn grow_logs(export: &Export, span: u64) -> anyhow::Result<()> {
+    let logged = Workload { name: "fill", rw: "write", block_bytes: 32 << 10, depth: 32 };
+    (0..GROWN_LOG_BYTES)
+        .step_by(span as usize)
+        .try_for_each(|done| fio::fill(&export.uri(), &logged, span.min(GROWN_LOG_BYTES - done)))
 }
 
 /// Starts Ceph, if it can be installed, and our cluster. Each has a filled volume named `bench`.

@@ -4,6 +4,7 @@
 
 use crate::asking::{Asking, Manner};
 use crate::cpu;
+use crate::replicated::grow_logs;
 use crate::report::{median, percentile};
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
@@ -11,11 +12,11 @@ use rand::{RngExt, SeedableRng};
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::vhost::Shown;
-use spline_harness::{Cluster, Shape, VhostExport};
+use spline_harness::{Cluster, Shape, VhostExport, tool};
 use std::time::{Duration, Instant};
 
-/// Bytes of its disk that each guest writes to.
-const SPAN: u64 = 128 << 20;
+/// Bytes that all guests write to together. Within a second each part is copied, so the next second is a quiet one.
+const SPAN: u64 = 40 << 20;
 /// How long guests are watched, with a cut at the start or without one.
 const WATCHED: Duration = Duration::from_secs(1);
 const GIB: u64 = 1 << 30;
@@ -35,43 +36,35 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
         "\n## Cuts\n\n| {rounds} cuts, ms | longest gap in a quiet second, median | worst | in a second with a cut, median | worst | command, median | worst |\n\
          |---|---:|---:|---:|---:|---:|---:|\n"
     );
+    let cluster = start()?;
+    cluster.create_volume("first", &SPAN.to_string())?;
+    grow_logs(&cluster.export("first", false)?, SPAN)?;
+    rustix::fs::sync();
     for (case, volumes) in [("one volume", 1), ("ten volumes at one point", 10)] {
-        let cluster = start()?;
         let mut guests = Vec::new();
-        for name in (0..volumes).map(|number| format!("disk{number}")) {
+        for name in (0..volumes).map(|number| format!("disk{number}of{volumes}")) {
             cluster.create_volume(&name, &SPAN.to_string())?;
             let export =
                 VhostExport::start(cluster.dir(), &cluster.gateway_socket(), &name, Shown::default())?;
-            guests.push((
-                Asking::start(
-                    &export.socket,
-                    SPAN / volumes / (1 << 20) * (1 << 20),
-                    Manner::Write { depth: 32 },
-                )?,
-                export,
-            ));
+            guests
+                .push((Asking::start(&export.socket, SPAN / volumes, Manner::Write { depth: 32 })?, export));
         }
         let longest = || guests.iter().map(|(guest, _)| guest.take_longest()).max().unwrap_or_default();
         let mut times = Vec::new();
         for round in 0..rounds {
             let names: Vec<_> =
                 guests.iter().map(|(_, export)| format!("{}@{round}", export.volume)).collect();
-            let with = |words: &[&str]| {
-                cluster.spline(
-                    &words.iter().copied().chain(names.iter().map(String::as_str)).collect::<Vec<_>>(),
-                )
-            };
+            let mut cut = cluster.command(&["snapshot", "create"])?;
             // The copies that the last snapshot has caused do not belong to a quiet second.
             std::thread::sleep(WATCHED);
             longest();
             std::thread::sleep(WATCHED);
             let (quiet, begun) = (longest(), Instant::now());
-            with(&["snapshot", "create"])?;
+            tool::run(cut.args(names))?;
             let command = begun.elapsed();
             std::thread::sleep(WATCHED.saturating_sub(command));
             guests.iter().try_for_each(|(guest, _)| guest.wait_for(1))?;
             times.push([quiet, longest(), command]);
-            with(&["snapshot", "rm", "--yes"])?;
         }
         text += &format!("| {case} |");
         for column in 0..3 {
