@@ -72,7 +72,7 @@ soak: cargo tools upgrade
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
 	SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) $(LONG_TESTS)
-	SPLINE_ROUNDS=$(ROUNDS) $(CARGO) test --release --locked -p spline-backup
+	SPLINE_ROUNDS=$(ROUNDS) $(CARGO) test --release --locked -p spline-backup -p spline-mds -p spline-chunkserver --lib
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_S3_SERVER=seaweedfs RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) --test snapshots s3::
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
