@@ -73,7 +73,7 @@ struct State {
     appended: u64,
     marks: VecDeque<(u64, u64)>,
     checkpointed: u64,
-    /// The last large entry since the start, and when it was appended.
+    /// The last large entry, and when it was appended or found at the start.
     large: Option<(u64, Moment)>,
 }
 
@@ -245,7 +245,8 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
         let entry = entry.ok_or_else(|| io::Error::other("the last entry of a log is missing"))?;
         last = Some(codec::decode_entry(entry.index, &entry.header, entry.command)?.log_id);
     }
-    let mut state = State { vote, purged, last, ..State::default() };
+    let large = wal.last_apart(group).map(|index| (index, Moment::now()));
+    let mut state = State { vote, purged, last, large, ..State::default() };
     for (index, bytes) in wal.lengths(group) {
         state.grow(index, bytes);
     }

@@ -245,6 +245,11 @@ impl Wal {
         self.open.shared.lock().groups.get(&group).map(|owner| owner.view.lengths()).unwrap_or_default()
     }
 
+    /// The last entry of a group whose bulk lies outside of the log.
+    pub fn last_apart(&self, group: GroupId) -> Option<u64> {
+        self.open.shared.lock().groups.get(&group).and_then(|owner| owner.view.last_apart())
+    }
+
     /// While the log is longer than its limit or can not grow, returns the groups whose entries keep the oldest
     /// segments in use, each with the last such entry. The caller makes checkpoints and purges up to there.
     /// Empty otherwise.

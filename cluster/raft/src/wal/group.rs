@@ -113,6 +113,10 @@ impl View {
         (self.first..).zip(self.slots.iter().map(bytes)).collect()
     }
 
+    pub(super) fn last_apart(&self) -> Option<u64> {
+        self.slots.iter().rposition(|slot| slot.apart.range().is_some()).map(|at| self.first + at as u64)
+    }
+
     pub(super) fn slot(&self, index: u64) -> Option<&Slot> {
         self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }

@@ -226,14 +226,31 @@ impl Stage {
         for volume in list(&self.spline(&["volume", "ls"])?) {
             self.remove(volume["name"].as_str().context("a name")?)?;
         }
-        wait_calmly("the space to come back", RECOVERY_LIMIT, || {
-            let used = (0..self.cluster.chunkservers.len())
-                .map(|at| self.cluster.metric(at, USED))
-                .sum::<anyhow::Result<f64>>()?;
-            ensure!(used < self.most_used / 100.0, "used={used} most={}", self.most_used);
-            Ok(Some(used))
-        })
+        space_comes_back(&self.cluster, self.most_used)
     }
+}
+
+/// Waits until less than 1 % of `most_used` bytes is in use, and returns how much.
+fn space_comes_back(cluster: &Cluster, most_used: f64) -> anyhow::Result<f64> {
+    wait_calmly("the space to come back", RECOVERY_LIMIT, || {
+        let used = (0..cluster.chunkservers.len())
+            .map(|at| cluster.metric(at, USED))
+            .sum::<anyhow::Result<f64>>()?;
+        ensure!(used < most_used / 100.0, "used={used} most={most_used}");
+        Ok(Some(used))
+    })
+}
+
+#[test]
+fn space_of_large_writes_comes_back_after_a_restart() -> anyhow::Result<()> {
+    const BYTES: usize = 1 << 20;
+    let mut cluster = crate::stage::start()?;
+    cluster.create_volume("disk", "1M")?;
+    crate::stage::write(&cluster, "disk", 0, &vec![1; BYTES])?;
+    cluster.restart_all()?;
+    cluster.wait_until_led()?;
+    insist(&cluster, &["volume", "rm", "disk", "--yes"])?;
+    space_comes_back(&cluster, BYTES as f64).map(drop)
 }
 
 #[test]
