@@ -142,6 +142,13 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// The engine's properties.
     fn traits(&self) -> EngineTraits;
 
+    /// Whether the engine was opened with [`Turn::Wait`]. It then has the traits of the engine that will follow it, but the epoch of the
+    /// other gateway's session. It only gets reads and requests for the status, which show all that the other gateway has made durable.
+    /// It is never passed on or lent.
+    fn waits(&self) -> bool {
+        false
+    }
+
     /// Begins to serve the volume. Called when no earlier session of this gateway serves it any more. Before this call, chunkservers must
     /// not learn of the new session.
     fn serve(&self) {}
@@ -248,6 +255,21 @@ pub(crate) struct Legacy {
     pub(crate) passed: Passed,
 }
 
+/// How an open relates to another gateway that has the volume.
+///
+/// For `Wait` and `Take`, [`Wanted::resumes`] is the session that the export saw when it began to wait. Both are `Held` if the volume has
+/// gone to a third gateway since, whose writes may be newer than those of this guest (`no_late_duplicate`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Turn {
+    /// No other gateway may have the volume.
+    #[default]
+    Alone,
+    /// The other gateway keeps the volume. The engine only reads, and [waits](Engine::waits).
+    Wait,
+    /// The other gateway is fenced before the open returns. May be repeated after an interruption at any point.
+    Take,
+}
+
 /// Conditions for opening a volume.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
@@ -264,6 +286,7 @@ pub(crate) struct Wanted {
     /// Do not wait for the lock of the volume's file. A nebd that still has the file will reconnect soon, and needs the slot in the
     /// registry.
     pub(crate) gives_way: bool,
+    pub(crate) turn: Turn,
 }
 
 /// The refusal if a name belongs to another volume than the one that nebd knows.

@@ -238,6 +238,7 @@ impl Session {
             known: Some(traits.identity),
             kept: None,
             gives_way: false,
+            turn: crate::engine::Turn::Alone,
         }
     }
 

@@ -244,7 +244,15 @@ async fn join(
     };
     let kept = shown.and_then(|shown| shown.buffered.as_ref()?.try_clone().ok()).map(Arc::new);
     let (read_only, force, known) = (hello.read_only, hello.force, hello.identity);
-    let wanted = Wanted { read_only, force, resumes, known, kept, gives_way: shown.is_some() };
+    let wanted = Wanted {
+        read_only,
+        force,
+        resumes,
+        known,
+        kept,
+        gives_way: shown.is_some(),
+        turn: crate::engine::Turn::Alone,
+    };
     links.registry.join(&hello.volume, wanted, caller).await.map_err(refused)
 }
 

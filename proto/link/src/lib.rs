@@ -58,5 +58,7 @@ pub use error::LinkError;
 pub use frame::{HEADER_BYTES, Header, Message};
 pub use hello::{Hello, Identity, InstanceId, Mode};
 pub use loan::{Loan, Shown};
-pub use version::{FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, LinkVersion, VersionRange};
+pub use version::{
+    FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, LinkVersion, VersionRange,
+};
 pub use welcome::{Accepted, Refusal, Refused, VolumeTraits, Welcome};

@@ -33,6 +33,11 @@ pub const FEATURE_LEND: u64 = 4;
 /// In a hello: this nebd has the volume's file from an earlier link. [`Shown`](crate::Shown) travels with the hello instead of a ring.
 pub const FEATURE_HOLDS: u64 = 8;
 
+/// In a hello: this export is the destination of a migration, and has not had the volume yet. In a welcome: it waits, and the epoch is
+/// that of the source's session. The gateway serves reads. At the first change it withdraws that request and ends the link; the next
+/// welcome lacks this bit. So nebd knows its own session before any of its writes is carried out (`no_late_duplicate`).
+pub const FEATURE_WAITS: u64 = 16;
+
 /// The versions that one side speaks, from the oldest to the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionRange {

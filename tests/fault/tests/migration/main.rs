@@ -1,0 +1,1 @@
+//! An export waits for a volume that another gateway has, and takes it over.
