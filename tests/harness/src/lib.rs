@@ -6,7 +6,8 @@
 //!
 //! To start something: [`rig`] (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a Ceph cluster), [`dev`] (`spline dev`), [`export`] (a nebd for NBD
 //! clients), [`vhost`] (a nebd for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual machine,
-//! controlled by [`qmp`]), [`machine`] (a host with systemd). They use [`process`], [`binaries`] and [`ports`].
+//! controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several gateways).
+//! They use [`process`], [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others, [`metrics`] reads metrics, [`proxy`] delays
 //! or cuts connections, [`partition`] cuts a server off,
@@ -19,6 +20,7 @@ pub mod cluster;
 pub mod dev;
 pub mod export;
 pub mod guest;
+pub mod host;
 pub mod machine;
 pub mod metrics;
 pub mod nbd;
@@ -42,6 +44,7 @@ pub use cluster::{Cluster, Shape};
 pub use dev::{DEV_LIMIT, Dev};
 pub use export::Export;
 pub use guest::Guest;
+pub use host::Host;
 pub use machine::Machine;
 pub use process::Process;
 pub use qmp::Qmp;

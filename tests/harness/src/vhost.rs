@@ -76,7 +76,7 @@ impl VhostExport {
         Ok(export)
     }
 
-    fn new(
+    pub(crate) fn new(
         dir: &Path,
         gateway: &Path,
         volume: &str,
