@@ -67,6 +67,8 @@ pub struct ExportConfig {
     /// the volume again at every restart.
     #[serde(skip)]
     pub force: bool,
+    /// Be the destination of a live migration: only read while another gateway has the volume, and take it over at the first write.
+    pub migrate: bool,
     /// Unix socket for NBD clients.
     pub listen_unix: Option<PathBuf>,
     /// TCP address for NBD clients. Must be loopback unless `allow_insecure` is set.
@@ -109,6 +111,7 @@ impl Default for ExportConfig {
             read_only: false,
             shared: false,
             force: false,
+            migrate: false,
             listen_unix: None,
             listen_tcp: None,
             allow_insecure: false,
@@ -162,6 +165,8 @@ pub struct Checked {
     pub shared: bool,
     /// Take the volume from another gateway, once at the start.
     pub force: bool,
+    /// Wait for the volume, and take it over once.
+    pub migrate: bool,
     /// What the kernel knows of the volume, if this process takes over its device from another one.
     pub known: Option<Known>,
     /// Served over NBD.
@@ -320,6 +325,18 @@ impl ExportConfig {
             let plain = text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control);
             ensure!(plain, "{key} must have at most {TEXT_BYTES_MAX} bytes and no control characters");
         }
+        let others = [
+            ("force", self.force),
+            ("shared", self.shared),
+            ("read_only", self.read_only),
+            ("nbd_device", !self.nbd_device.is_empty()),
+        ];
+        for (key, is_set) in others {
+            ensure!(
+                !(self.migrate && is_set),
+                "migrate is for the only writer of a guest's disk, and can not be combined with {key}; leave one of them out"
+            );
+        }
         Ok(Checked {
             gateway_socket: process.gateway_socket.clone(),
             runtime_dir: process.runtime_dir.clone(),
@@ -329,6 +346,7 @@ impl ExportConfig {
             read_only: self.read_only,
             shared: self.shared,
             force: self.force,
+            migrate: self.migrate,
             known: None,
             nbd: self.check_nbd()?,
             vhost: self.check_vhost()?,

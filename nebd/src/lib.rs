@@ -41,7 +41,8 @@ use crate::nbd::volume::{Volume, area_for};
 use anyhow::{Context, anyhow};
 use rustix::event::EventfdFlags;
 use spline_link::{
-    FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, Hello, Identity, InstanceId, Mode, VersionRange, VolumeTraits,
+    FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, Hello, Identity, InstanceId, Mode,
+    VersionRange, VolumeTraits,
 };
 use spline_types::{BlockSize, Epoch, Geometry};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -100,9 +101,11 @@ impl Checked {
     /// The first hello of a link to the gateway.
     pub(crate) fn hello(&self) -> Hello {
         let known = self.known.as_ref();
+        let shared = if self.shared { FEATURE_SHARED } else { 0 };
+        let waits = if self.migrate { FEATURE_WAITS } else { 0 };
         Hello {
             versions: VersionRange::OURS,
-            features: if self.shared { FEATURE_LEND | FEATURE_SHARED } else { FEATURE_LEND },
+            features: FEATURE_LEND | shared | waits,
             mode: known.map_or(Mode::Open, |known| Mode::Resume { epoch: Epoch::new(known.epoch) }),
             read_only: self.read_only,
             force: self.force,

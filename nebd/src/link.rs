@@ -22,8 +22,8 @@ use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use spline_link::ring::NebdRing;
 use spline_link::{
-    Accepted, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, Header, Hello, LinkError, Loan, Message, Mode,
-    Refusal, Refused, Shown, Welcome, passing,
+    Accepted, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header, Hello, LinkError, Loan,
+    Message, Mode, Refusal, Refused, Shown, Welcome, passing,
 };
 use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
@@ -206,6 +206,7 @@ impl Link {
     pub fn reopen(&mut self, now: Instant) {
         self.hello.mode = Mode::Open;
         self.hello.force = false;
+        self.hello.features &= !FEATURE_WAITS;
         self.backoff = BACKOFF_MIN;
         self.down_since = now;
         self.state = State::Down { retry_at: now };
@@ -367,6 +368,9 @@ impl Link {
         self.on_unavailable = accepted.on_unavailable;
         (self.hello.mode, self.hello.identity) =
             (Mode::Resume { epoch: accepted.epoch }, Some(accepted.identity));
+        if accepted.features & FEATURE_WAITS == 0 {
+            self.hello.features &= !FEATURE_WAITS;
+        }
         self.served = true;
         self.told = None;
         tracing::info!(

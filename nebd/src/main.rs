@@ -86,6 +86,9 @@ struct ExportFlags {
     /// Take the volume from another gateway that still serves it; the other gateway's writes are refused from then on
     #[arg(long)]
     force: bool,
+    /// Be the destination of a live migration: only read while another gateway has the volume, and take it over at the first write
+    #[arg(long)]
+    migrate: bool,
     /// Block device of this host to use the volume through, such as /dev/nbd0; needs root
     #[arg(long, value_name = "DEVICE")]
     nbd_device: Option<String>,
@@ -141,6 +144,7 @@ impl ExportFlags {
         config.read_only |= self.read_only;
         config.shared |= self.shared;
         config.force = self.force;
+        config.migrate |= self.migrate;
     }
 }
 

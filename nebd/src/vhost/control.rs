@@ -43,9 +43,6 @@ const FRONT: u64 = 3;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Messages handled before reports from workers are looked at again.
 const MESSAGES_PER_TURN: usize = 64;
-/// Whether a guest may move to another host while it runs. Not supported yet: the nebd on the other host would have to open the volume
-/// while this one still serves it. QEMU refuses to migrate, instead of losing the disk on the way.
-const MIGRATES: bool = false;
 
 /// What control is made of.
 #[derive(Debug)]
@@ -339,7 +336,7 @@ impl Control {
 
     fn greet(&mut self, socket: OwnedFd) -> anyhow::Result<()> {
         let CheckedVhost { queues, queue_size_max, .. } = self.device;
-        let shape = Shape { queues, queue_size_max, migrates: MIGRATES };
+        let shape = Shape { queues, queue_size_max, migrates: true };
         if let Err(error) = self.poller.add(socket.as_fd(), FRONT, EventFlags::IN) {
             tracing::error!(%error, "front-end cannot be watched");
             return Ok(());
