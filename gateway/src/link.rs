@@ -96,7 +96,7 @@ impl std::fmt::Display for Ending {
         f.write_str(match self {
             Self::Detached => "nebd has ended",
             Self::Gone => "the connection ended",
-            Self::Leaving => "the gateway ends, or the volume was closed",
+            Self::Leaving => "the gateway ends, or the volume was closed or is taken over",
             Self::Lost => "a newer session has the volume",
             Self::Frozen(_) => "the gateway is upgraded",
         })

@@ -59,6 +59,9 @@ pub(crate) struct Metrics {
     pub(crate) inflight_bytes: Gauge,
     pub(crate) opens_refused: Counter,
     pub(crate) sessions_lost: Counter,
+    /// Time to fence the source of a migration.
+    pub(crate) takeover: Histogram,
+    pub(crate) takeovers_failed: Counter,
     /// Time from the last request that the previous process took, until this one served the link, or the volume if it had no link.
     pub(crate) upgrade_pause: Histogram,
     /// Sessions taken over from the previous process.
@@ -99,6 +102,8 @@ impl Metrics {
             inflight_bytes: Gauge::default(),
             opens_refused: Counter::default(),
             sessions_lost: Counter::default(),
+            takeover: latency_histogram(),
+            takeovers_failed: Counter::default(),
             upgrade_pause: latency_histogram(),
             sessions_taken_over: Counter::default(),
             links_taken_over: Counter::default(),
@@ -140,6 +145,17 @@ impl Metrics {
             "sessions_lost",
             "Sessions that were lost to another gateway",
             metrics.sessions_lost.clone(),
+        );
+        registry.register_with_unit(
+            "takeover",
+            "Time to take a volume over from the source of a migration",
+            Unit::Seconds,
+            metrics.takeover.clone(),
+        );
+        registry.register(
+            "takeovers_failed",
+            "Attempts to take a volume over that failed",
+            metrics.takeovers_failed.clone(),
         );
         metrics.volumes.register(registry);
         metrics.register_upgrades(registry);

@@ -6,9 +6,10 @@
 //! while the metadata server is asked about an open session, because links that resume the session need no answer.
 
 mod held;
+mod takeover;
 
 use crate::admission::Admission;
-use crate::engine::{Engine, OpenError, Opener, Wanted, path_of, replaced};
+use crate::engine::{Engine, OpenError, Opener, Turn, Wanted, path_of, replaced};
 use crate::link::Parted;
 use crate::metrics::Metrics;
 use crate::session::{Access, Caller, Loans, Membership, Session};
@@ -184,7 +185,7 @@ impl Registry {
     /// # Errors
     /// Why the volume can not be served.
     pub(crate) async fn join(
-        &self,
+        self: &Arc<Self>,
         name: &VolumeName,
         mut wanted: Wanted,
         mut caller: Caller<'_>,
@@ -193,6 +194,9 @@ impl Registry {
         let is_snapshot = name.snapshot().is_some() && self.engines.is_of_cluster(name);
         wanted.read_only |= is_snapshot;
         caller.access.writes &= !is_snapshot;
+        if is_snapshot {
+            wanted.turn = Turn::Alone;
+        }
         let begins = begins_to_write(&wanted, caller.access);
         // A borrowed file stays locked until its borrower has reconnected. A returning nebd may know another snapshot by this name.
         if begins || (wanted.resumes.is_none() && (is_snapshot || path_of(name).is_some())) {
@@ -219,7 +223,7 @@ impl Registry {
     }
 
     async fn join_slot(
-        &self,
+        self: &Arc<Self>,
         slot: &Slot,
         name: &VolumeName,
         wanted: Wanted,
@@ -236,12 +240,14 @@ impl Registry {
         if self.leaving.is_cancelled() {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
+        self.take_turns(&mut session, &wanted).await?;
         if let Some(open) = session.as_ref() {
             // A read-only session is replaced for a writer if nobody uses it any more.
             let too_narrow = open.engine.traits().read_only && !wanted.read_only && open.links() == 0;
             if !open.is_over() && !too_narrow {
                 may_join(name, open.engine.as_ref(), &wanted)?;
-                one_writer(open, wanted.resumes.is_some(), caller.access)?;
+                // An export that has only waited so far has no claim against another writer.
+                one_writer(open, wanted.resumes.is_some() && wanted.turn == Turn::Alone, caller.access)?;
                 begin_writing(open.engine.as_ref(), caller.access).await?;
                 self.goes_on(open, wanted.kept.is_some());
                 return Ok(open.join(caller));
@@ -282,7 +288,7 @@ impl Registry {
 
     fn opened(&self, name: &VolumeName, engine: Arc<dyn Engine>) -> Arc<Session> {
         let traits = engine.traits();
-        info!(volume = %name, engine = engine.name(), epoch = %traits.epoch, read_only = traits.read_only, "session is open");
+        info!(volume = %name, engine = engine.name(), epoch = %traits.epoch, read_only = traits.read_only, waits = engine.waits(), "session is open");
         self.metrics.sessions.inc();
         let admission = Admission::new(self.limits.requests, self.limits.bytes);
         let counts = self.metrics.of_volume(name);
@@ -355,7 +361,12 @@ impl Registry {
     pub(crate) fn link_left(self: &Arc<Self>, session: Arc<Session>, parted: Parted) {
         let Some(joined) = session.idle_since() else { return };
         let registry = Arc::clone(self);
-        let grace = if parted.is_some() || session.is_lost() { Duration::ZERO } else { self.limits.grace };
+        let grace = match parted.is_some() || session.is_lost() {
+            true => Duration::ZERO,
+            // This gateway has made nebd reconnect.
+            false if joined == 0 || session.is_due() => self.limits.grace.max(RETURN_LIMIT),
+            false => self.limits.grace,
+        };
         self.graces.spawn(async move {
             tokio::select! {
                 () = tokio::time::sleep(grace) => registry.close_if_idle(&session, joined).await,
@@ -433,7 +444,7 @@ impl Registry {
 
 /// Tells the engine about a link that may write.
 async fn begin_writing(engine: &dyn Engine, access: Access) -> Result<(), OpenError> {
-    match access.writes {
+    match access.writes && !engine.waits() {
         true => engine.begin_writing(access.shared).await,
         false => Ok(()),
     }
@@ -472,8 +483,8 @@ fn may_join(name: &VolumeName, engine: &dyn Engine, wanted: &Wanted) -> Result<(
         return Err(replaced(name, traits.identity, known));
     }
     let since = traits.run_since;
-    // A reader has nothing that could overwrite newer data.
-    match wanted.resumes.filter(|_| !wanted.read_only) {
+    // A reader has nothing that could overwrite newer data. An export that has waited knows the epoch of its source.
+    match wanted.resumes.filter(|_| !wanted.read_only && (wanted.turn == Turn::Alone || engine.waits())) {
         Some(resumed) if resumed < since => Err(OpenError::Held(format!(
             "another gateway has held the volume in the meantime, unanswered writes are not carried out: volume={name} \
              resumed_epoch={resumed} run_since={since}"

@@ -1,10 +1,11 @@
-//! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes a volume, and runs a planned upgrade.
+//! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes or takes over a volume, and runs a planned upgrade.
 //!
 //! Called by operators through `spline`. The only module that uses generated types. It listens on a TCP address, and on a unix socket for
 //! users of this host. [`spline_rpc::guard`] decides which caller may do what.
 
 pub(crate) mod activity;
 
+use crate::engine::OpenError;
 use crate::registry::Registry;
 use crate::session::Session;
 use crate::upgrade::{HandOver, UpgradeError, Upgraded};
@@ -175,6 +176,25 @@ impl GatewayService for Service {
         Err(Status::not_found(format!("volume is not open here: volume={name} gateway={}", self.id)))
     }
 
+    async fn take_over(
+        &self,
+        request: Request<pb::TakeOverRequest>,
+    ) -> Result<Response<pb::TakeOverReply>, Status> {
+        let name: VolumeName = request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
+        let registry = Arc::clone(&self.registry);
+        // Runs as a task of its own, because the caller may disconnect in the middle.
+        let taken = tokio::spawn(async move { registry.take_over(&name).await }).await;
+        match taken.map_err(|error| Status::internal(format!("takeover has ended: error={error}")))? {
+            Ok(taken) => {
+                Ok(Response::new(pb::TakeOverReply { taken: taken.is_new, epoch: taken.epoch.get() }))
+            }
+            Err(OpenError::NotFound(why)) => Err(Status::not_found(why)),
+            Err(OpenError::Held(why) | OpenError::Replaced(why)) => Err(Status::failed_precondition(why)),
+            Err(OpenError::Unavailable(why)) => Err(Status::unavailable(why)),
+            Err(OpenError::Internal(why)) => Err(Status::internal(why)),
+        }
+    }
+
     async fn upgrade(
         &self,
         request: Request<pb::UpgradeRequest>,
@@ -231,6 +251,7 @@ fn shown(session: &Session) -> pb::VolumeSession {
         read_only: session.engine.traits().read_only,
         ring_links: session.rings() as u32,
         lent_links: lent_links as u32,
+        waiting: session.engine.waits(),
         limits: session.engine.limits().borrow().to_string(),
     }
 }

@@ -7,10 +7,12 @@
 mod loans;
 
 use crate::admission::Admission;
-use crate::engine::{Engine, Standing, Wanted};
+use crate::engine::{Engine, EngineAnswer, Standing, Turn, Wanted};
 use crate::link::ring::Freeze;
 use crate::metrics::VolumeMetrics;
 use crate::throttle::Throttle;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 pub(crate) use loans::Loans;
 use rustix::event::{PollFd, PollFlags, poll};
 use spline_link::InstanceId;
@@ -44,6 +46,8 @@ pub(crate) struct Session {
     /// An upgrade failed after the new process may have opened the volume. Which session of this gateway is the newest is unknown until
     /// the volume is reopened.
     pub(crate) in_doubt: AtomicBool,
+    /// The session waits for its volume, and a request wants to change it.
+    due: AtomicBool,
     /// Held while the volume is reopened.
     pub(crate) opening: tokio::sync::Mutex<()>,
     members: Mutex<Members>,
@@ -148,6 +152,7 @@ impl Session {
             passing,
             paused,
             in_doubt,
+            due: AtomicBool::new(false),
             opening: tokio::sync::Mutex::default(),
             members,
             loans,
@@ -201,6 +206,16 @@ impl Session {
         *self.links.borrow()
     }
 
+    /// Whether a nebd is connected.
+    pub(crate) fn is_used(&self) -> bool {
+        self.members().now.values().any(|member| !hung_up(&member.socket))
+    }
+
+    /// Voids the grace periods that have begun, as a link does that joins.
+    pub(crate) fn restart_grace(&self) {
+        self.members().joined += 1;
+    }
+
     /// The number of links with a ring.
     pub(crate) fn rings(&self) -> usize {
         self.members().now.values().filter(|member| member.ring).count()
@@ -238,7 +253,7 @@ impl Session {
             known: Some(traits.identity),
             kept: None,
             gives_way: false,
-            turn: crate::engine::Turn::Alone,
+            turn: Turn::Alone,
         }
     }
 
@@ -250,6 +265,29 @@ impl Session {
     /// Whether new links are refused, because the session is lost or its links must end.
     pub(crate) fn is_over(&self) -> bool {
         self.is_lost() || self.leaving.is_cancelled()
+    }
+
+    /// Whether the session waits for its volume, and must now take it over.
+    pub(crate) fn is_due(&self) -> bool {
+        self.due.load(Ordering::Acquire)
+    }
+
+    /// Carries out a request that was [checked](Self::check). A session that waits has nothing to flush. It withdraws a change and ends
+    /// its links, which return for the takeover.
+    pub(crate) fn execute(
+        &self,
+        request: BlockRequest,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+        if matches!(request.op, BlockOp::Read | BlockOp::Status) || !self.engine.waits() {
+            return self.engine.execute(request, payload);
+        }
+        if !request.op.modifies() {
+            return Box::pin(std::future::ready(Ok(EngineAnswer::Done)));
+        }
+        self.due.store(true, Ordering::Release);
+        self.leaving.cancel();
+        Box::pin(std::future::ready(Err(Fault::Fenced)))
     }
 
     /// Checks whether the engine may carry out a request.

@@ -3,15 +3,15 @@
 //! Called by the link. What nebd sends is not trusted.
 
 use super::{Links, predecessors_ended, unexpected_end};
-use crate::engine::{OpenError, Wanted};
+use crate::engine::{OpenError, Turn, Wanted};
 use crate::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
 use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTES};
 use spline_link::ring::shared::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
-    Accepted, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, Hello, InstanceId, LinkError,
-    LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome, passing,
+    Accepted, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, Hello, InstanceId,
+    LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome, passing,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
@@ -244,15 +244,9 @@ async fn join(
     };
     let kept = shown.and_then(|shown| shown.buffered.as_ref()?.try_clone().ok()).map(Arc::new);
     let (read_only, force, known) = (hello.read_only, hello.force, hello.identity);
-    let wanted = Wanted {
-        read_only,
-        force,
-        resumes,
-        known,
-        kept,
-        gives_way: shown.is_some(),
-        turn: crate::engine::Turn::Alone,
-    };
+    let waits = hello.features & FEATURE_WAITS != 0 && !read_only && shown.is_none();
+    let turn = if waits { Turn::Wait } else { Turn::Alone };
+    let wanted = Wanted { read_only, force, resumes, known, kept, gives_way: shown.is_some(), turn };
     links.registry.join(&hello.volume, wanted, caller).await.map_err(refused)
 }
 
@@ -270,13 +264,15 @@ fn refused(error: OpenError) -> Refused {
 fn accepted(membership: &Membership, version: LinkVersion, read_only: bool, lent: bool) -> Accepted {
     let session = &membership.session;
     let traits = session.engine.traits();
+    let waits = if session.engine.waits() { FEATURE_WAITS } else { 0 };
     Accepted {
         version,
-        features: match membership.has_ring() {
-            _ if lent => FEATURE_LEND,
-            true => FEATURE_RING,
-            false => 0,
-        },
+        features: waits
+            | match membership.has_ring() {
+                _ if lent => FEATURE_LEND,
+                true => FEATURE_RING,
+                false => 0,
+            },
         epoch: traits.epoch,
         identity: traits.identity,
         geometry: session.engine.geometry(),

@@ -123,7 +123,7 @@ impl Link {
     fn start(&mut self, request: BlockRequest, payload: Bytes, permit: Permit) {
         self.metrics.started(request.op, data_of(&request).into());
         let work = match self.session.check(&request, self.read_only) {
-            Ok(()) => Work::Engine(self.session.engine.execute(request, payload)),
+            Ok(()) => Work::Engine(self.session.execute(request, payload)),
             Err(fault) => Work::Refused(fault),
         };
         let metrics = Arc::clone(&self.metrics);

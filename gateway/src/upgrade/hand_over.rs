@@ -172,6 +172,13 @@ impl HandOver {
         }
         // From here on this process never serves its sessions again. The slots stay locked, so that no link joins one.
         let given = ManuallyDrop::new(given);
+        // Sessions that were not offered are lost, about to end, or wait for their volume. Their nebds reconnect.
+        given
+            .1
+            .sessions
+            .iter()
+            .filter(|held| held.session.engine.waits())
+            .for_each(|held| held.session.leaving.cancel());
         let pid = child.id();
         match self.commit(&channel, &given.0, pid).await {
             Ok((sessions, links, pause)) => {
@@ -333,7 +340,6 @@ impl HandOver {
         offered: &[Offered],
         pid: u32,
     ) -> Result<(u32, u32, Duration), Why> {
-        // Sessions that were not offered are lost or about to end. Their links end by themselves, and their nebds reconnect.
         stream::iter(offered)
             .map(Ok::<_, ChannelError>)
             .try_for_each_concurrent(PARALLEL, |offered| self.pass(channel, offered))
@@ -411,7 +417,7 @@ async fn freeze(session: &Session, drain_limit: Duration) -> Vec<Frozen> {
 async fn offer(held: &mut Held, offered: &mut Vec<Offered>) -> Result<(), Why> {
     let all = std::mem::take(&mut held.sessions);
     let (served, over): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|held| !held.session.is_lost() && !held.session.leaving.is_cancelled());
+        all.into_iter().partition(|held| !held.session.is_over() && !held.session.engine.waits());
     held.sessions = over;
     for (number, session) in (0..).zip(served) {
         offered.push(Offered { number, held: session, passed: Passed::default() });

@@ -117,6 +117,7 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Activity/ReportDisk", Role::Chunkserver, "report load as a chunkserver"),
     right("spline.gateway.v1.Gateway/Status", Role::Reader, "look at the gateway"),
     right("spline.gateway.v1.Gateway/CloseVolume", Role::Admin, "close a volume of the gateway"),
+    right("spline.gateway.v1.Gateway/TakeOver", Role::Admin, "take a volume over"),
     right("spline.gateway.v1.Gateway/Upgrade", Role::Admin, "upgrade the gateway"),
 ];
 

@@ -104,7 +104,7 @@ pub(super) async fn execute(
         }
         _ => Bytes::new(),
     };
-    match fitting(&request, session.engine.execute(request, payload).await?)? {
+    match fitting(&request, session.execute(request, payload).await?)? {
         EngineAnswer::Done => Ok(0),
         EngineAnswer::Data(parts) => {
             let mut at = 0;

@@ -1,0 +1,115 @@
+//! Replaces a session that waits for its volume by one that has it, on the destination of a migration.
+//!
+//! Called by the registry and the service, with the volume's slot locked. A waiting session carries out no change. It withdraws the first
+//! one and ends its links ([`Session::execute`]), and the first link that returns makes the takeover. So nebd learns the new epoch before
+//! it can write (`no_late_duplicate`), and treats a takeover that fails like any other open: it waits, or fails its requests.
+
+use super::{Registry, prove};
+use crate::engine::{OpenError, Turn, Wanted};
+use crate::session::Session;
+use spline_types::{Epoch, VolumeName};
+use std::sync::Arc;
+use tokio::time::Instant;
+use tracing::info;
+
+/// The result of a takeover that an operator has asked for.
+pub(crate) struct Taken {
+    /// This gateway did not have the volume before.
+    pub(crate) is_new: bool,
+    pub(crate) epoch: Epoch,
+}
+
+impl Registry {
+    /// Takes a volume over for the export that waits for it. Does nothing if this gateway has the volume.
+    ///
+    /// # Errors
+    /// `NotFound` if no export waits, `Held` if the volume has gone elsewhere, `Unavailable` if it may work later.
+    pub(crate) async fn take_over(self: &Arc<Self>, name: &VolumeName) -> Result<Taken, OpenError> {
+        self.let_others_return().await;
+        let slot = self.slot(name).await?;
+        let taken = async {
+            prove(&slot, false).await?;
+            let mut session = slot.lock().await;
+            match session.clone() {
+                _ if self.is_leaving() => {
+                    Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()))
+                }
+                Some(open) if open.is_lost() => Err(OpenError::Held(format!(
+                    "the volume has gone to another gateway: volume={name}; end its export here"
+                ))),
+                Some(open) if !open.engine.waits() => {
+                    Ok(Taken { is_new: false, epoch: open.engine.traits().epoch })
+                }
+                Some(open) if open.is_due() || open.is_used() => {
+                    Ok(Taken { is_new: true, epoch: self.take(&mut session, open).await? })
+                }
+                _ => Err(OpenError::NotFound(format!(
+                    "no export of this gateway waits for the volume: volume={name}; start one with --migrate"
+                ))),
+            }
+        };
+        let taken = taken.await;
+        self.forget(name, &slot);
+        taken
+    }
+
+    /// Prepares a slot for a link, if its session waits: makes a takeover that is due, or ends a session that the link must not join.
+    pub(super) async fn take_turns(
+        self: &Arc<Self>,
+        slot: &mut Option<Arc<Session>>,
+        wanted: &Wanted,
+    ) -> Result<(), OpenError> {
+        let Some(waiting) = slot.clone().filter(|open| open.engine.waits()) else { return Ok(()) };
+        match (wanted.turn, wanted.resumes) {
+            (Turn::Alone, None) if waiting.is_used() => Err(OpenError::Held(format!(
+                "an export of this host waits for the volume as the destination of a migration: volume={}; let it take over, or end it",
+                waiting.name
+            ))),
+            // A guest that uses the disk comes before one that may never arrive.
+            (Turn::Alone, _) => {
+                waiting.leaving.cancel();
+                Ok(())
+            }
+            (_, Some(_)) if waiting.is_due() => self.take(slot, waiting).await.map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fences the source, and replaces the waiting session in its slot. Returns the new epoch.
+    async fn take(
+        self: &Arc<Self>,
+        slot: &mut Option<Arc<Session>>,
+        waiting: Arc<Session>,
+    ) -> Result<Epoch, OpenError> {
+        let (name, begun) = (&waiting.name, Instant::now());
+        let engine = match self.engines.open(name, Wanted { turn: Turn::Take, ..waiting.anew() }).await {
+            Ok(engine) => engine,
+            Err(error) => {
+                self.metrics.takeovers_failed.inc();
+                if matches!(error, OpenError::Unavailable(_)) {
+                    // The takeover stays due for as long as nebd tries.
+                    self.slots().wanted_back().insert(name.clone(), Instant::now());
+                    waiting.restart_grace();
+                    self.link_left(waiting, None);
+                }
+                return Err(error);
+            }
+        };
+        let (epoch, took) = (engine.traits().epoch, begun.elapsed());
+        self.metrics.takeover.observe(took.as_secs_f64());
+        info!(volume = %name, %epoch, ?took, "volume is taken over, the source is fenced");
+        let session = self.opened(name, engine);
+        session.engine.serve();
+        *slot = Some(Arc::clone(&session));
+        self.link_left(session, None);
+
+        waiting.leaving.cancel();
+        self.metrics.sessions.dec();
+        // The guest need not wait for this.
+        self.graces.spawn(async move {
+            waiting.deserted().await;
+            waiting.engine.close().await;
+        });
+        Ok(epoch)
+    }
+}
