@@ -78,6 +78,10 @@ functions! {
     rados_ioctx_set_namespace: fn(Handle, *const c_char);
     rados_ioctx_get_id: fn(Handle) -> i64;
     rados_ioctx_destroy: fn(Handle);
+    rados_getxattr: fn(Handle, *const c_char, *const c_char, *mut c_char, size_t) -> c_int;
+    rados_setxattr: fn(Handle, *const c_char, *const c_char, *const c_char, size_t) -> c_int;
+    rados_rmxattr: fn(Handle, *const c_char, *const c_char) -> c_int;
+    rados_notify2: fn(Handle, *const c_char, *const c_char, c_int, u64, *mut *mut c_char, *mut size_t) -> c_int;
     rbd_open: fn(Handle, *const c_char, *mut Handle, *const c_char) -> c_int;
     rbd_open_read_only: fn(Handle, *const c_char, *mut Handle, *const c_char) -> c_int;
     rbd_close: fn(Handle) -> c_int;

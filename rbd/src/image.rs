@@ -1,6 +1,8 @@
 //! An open image: its properties, its lock, and requests to it.
 #![allow(unsafe_code)]
 
+mod notes;
+
 use crate::client::Client;
 use crate::functions::{
     FEATURE_EXCLUSIVE_LOCK, Functions, Handle, LOCK_EXCLUSIVE, RawOption, RawWatcher, ZERO_THICK,
