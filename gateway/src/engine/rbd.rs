@@ -5,6 +5,7 @@
 //!
 //! - `name`: which image a volume is. `clients`: connections to a cluster. `known`: the connections of earlier processes.
 //! - `holder`: takes an image and gives it back; `record`: what it stores there.
+//! - `takeover`: gets an image from the source of a migration.
 //! - `volume`: serves requests. `apart`: threads for calls that may hang.
 
 mod apart;
@@ -13,9 +14,12 @@ mod holder;
 mod known;
 mod name;
 mod record;
+mod takeover;
 mod volume;
 
-use super::{Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Wanted, replaced};
+use super::{
+    Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted, replaced,
+};
 use crate::buffer::BufferPool;
 use crate::config::{Ceph, Config};
 use apart::{DroppedApart, apart};
@@ -24,6 +28,7 @@ use clients::{Clients, Opened, refused};
 use futures_util::future::BoxFuture;
 use holder::Holder;
 use known::Known;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use record::Record;
@@ -35,6 +40,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use takeover::{Takeover, epoch_of};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
@@ -92,11 +98,15 @@ impl Drop for Opening {
 struct Entry {
     images: Arc<Images>,
     identity: Identity,
+    /// False for an image that waits: it is opened a second time for the takeover.
+    is_listed: bool,
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.images.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.identity);
+        if self.is_listed {
+            self.images.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.identity);
+        }
         self.images.count.dec();
     }
 }
@@ -126,9 +136,23 @@ impl Images {
             None => {}
         }
         open.insert(identity, name.clone());
-        self.count.inc();
-        Ok(Entry { images: Arc::clone(self), identity })
+        Ok(self.entry(identity, true))
     }
+
+    fn entry(self: &Arc<Self>, identity: Identity, is_listed: bool) -> Entry {
+        self.count.inc();
+        Entry { images: Arc::clone(self), identity, is_listed }
+    }
+}
+
+/// What an image is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Read,
+    Write,
+    /// To read it while the source of a migration writes. librbd opens it read-only, and then neither watches it, nor takes its lock, nor
+    /// keeps its object map.
+    Wait,
 }
 
 /// An image that has been opened for a session.
@@ -136,6 +160,8 @@ struct Ready {
     opened: Opened,
     entry: Entry,
     record: Option<Record>,
+    /// If it waits: the source's session, and the first one since which nobody else had the image.
+    waits_for: Option<(Epoch, Epoch)>,
     read_only: bool,
     without_lock: bool,
     volatile_cache: bool,
@@ -162,7 +188,13 @@ impl Rbd {
         registry.register("ceph_images", "Open RBD images", images.count.clone());
         let clusters: HashMap<_, _> = config.ceph.iter().map(cluster).collect();
         registry.register("ceph_connections", "Connections to Ceph, a dozen threads each", connections);
-        let holder = Arc::new(Holder { known, gateway: id.to_owned() });
+        let shut_out = Counter::default();
+        registry.register(
+            "ceph_sources_shut_out",
+            "Takeovers of RBD images whose source did not release the lock",
+            shut_out.clone(),
+        );
+        let holder = Arc::new(Holder { known, gateway: id.to_owned(), shut_out });
         Self {
             clusters,
             holder,
@@ -240,9 +272,9 @@ impl Rbd {
             let (cluster, at, opening) = (Arc::clone(&cluster), at.clone(), self.images.begin(name)?);
             move || {
                 let _opening = opening;
-                let read_only = epoch.get() == 0;
-                let mut ready = look(&cluster, &at, &volume, &images, Some(identity), read_only)?;
-                if !read_only {
+                let purpose = if epoch.get() == 0 { Purpose::Read } else { Purpose::Write };
+                let mut ready = look(&cluster, &at, &volume, &images, Some(identity), purpose)?;
+                if purpose == Purpose::Write {
                     let last = holder.last(&ready.opened, &volume)?;
                     let ours = last.filter(|last| last.epoch == epoch);
                     let lost =
@@ -265,7 +297,8 @@ impl Rbd {
         ready: Ready,
         is_ours: bool,
     ) -> Arc<dyn Engine> {
-        let epoch_of = |of: fn(&Record) -> Epoch| ready.record.as_ref().map_or(Epoch::new(0), of);
+        let own = ready.record.as_ref().map(|record| (record.epoch, record.since));
+        let (epoch, run_since) = own.or(ready.waits_for).unwrap_or((Epoch::new(0), Epoch::new(0)));
         let traits = EngineTraits {
             volatile_cache: ready.volatile_cache,
             read_only: ready.read_only,
@@ -273,8 +306,8 @@ impl Rbd {
             rotational: false,
             discard_bytes: DISCARD_BYTES,
             identity: ready.entry.identity,
-            epoch: epoch_of(|record| record.epoch),
-            run_since: epoch_of(|record| record.since),
+            epoch,
+            run_since,
             on_unavailable: config.on_unavailable,
         };
         let size = usable(ready.length);
@@ -286,6 +319,7 @@ impl Rbd {
             holder: Arc::clone(&self.holder),
             traits,
             record: ready.record,
+            waits: ready.waits_for.is_some(),
             buffers: self.buffers.clone(),
             size: AtomicU64::new(size),
             length: AtomicU64::new(ready.length),
@@ -326,7 +360,7 @@ fn open(
     images: &Arc<Images>,
     wanted: &Wanted,
 ) -> Result<Ready, OpenError> {
-    let reader = || look(cluster, at, volume, images, wanted.known, true);
+    let reader = || look(cluster, at, volume, images, wanted.known, Purpose::Read);
     if at.snapshot.is_some() {
         return match wanted.read_only {
             true => reader(),
@@ -335,7 +369,17 @@ fn open(
             ))),
         };
     }
-    let taken = look(cluster, at, volume, images, wanted.known, false).and_then(|ready| {
+    if wanted.turn != Turn::Alone {
+        let purpose = if wanted.turn == Turn::Wait { Purpose::Wait } else { Purpose::Write };
+        return migrate(
+            look(cluster, at, volume, images, wanted.known, purpose)?,
+            at,
+            volume,
+            holder,
+            wanted,
+        );
+    }
+    let taken = look(cluster, at, volume, images, wanted.known, Purpose::Write).and_then(|ready| {
         let record = holder.take(&ready.opened, volume, ready.entry.identity, wanted, ready.without_lock)?;
         Ok(Ready { record: Some(record), ..ready })
     });
@@ -345,6 +389,31 @@ fn open(
     }
 }
 
+/// Lets an open image wait, or takes it over. Blocks.
+fn migrate(
+    ready: Ready,
+    at: &ImageName,
+    volume: &VolumeName,
+    holder: &Holder,
+    wanted: &Wanted,
+) -> Result<Ready, OpenError> {
+    if ready.without_lock {
+        return Err(OpenError::NotFound(format!(
+            "image has no exclusive lock, which a migration needs: volume={volume}; end its export, and turn it on with rbd feature \
+             enable {} exclusive-lock",
+            path(at)
+        )));
+    }
+    let takeover = Takeover { holder, opened: &ready.opened, volume, seen: wanted.resumes };
+    if wanted.turn == Turn::Take {
+        return Ok(Ready { record: Some(takeover.run(ready.entry.identity)?), ..ready });
+    }
+    let last = takeover.source()?;
+    let epoch = wanted.resumes.unwrap_or(epoch_of(last.as_ref()));
+    let since = last.map_or(epoch, |last| last.since.min(epoch));
+    Ok(Ready { waits_for: Some((epoch, since)), ..ready })
+}
+
 /// Opens an image and finds out its properties. Blocks.
 fn look(
     cluster: &Cluster,
@@ -352,10 +421,11 @@ fn look(
     volume: &VolumeName,
     images: &Arc<Images>,
     known: Option<Identity>,
-    read_only: bool,
+    purpose: Purpose,
 ) -> Result<Ready, OpenError> {
+    let read_only = purpose == Purpose::Read;
     let failed = |error: RbdError| refused(volume.as_str(), &error);
-    let opened = cluster.clients.open(at, read_only).map_err(failed)?;
+    let opened = cluster.clients.open(at, purpose != Purpose::Write).map_err(failed)?;
     let image = &opened.image;
     let identity = identity(&opened, at).map_err(failed)?;
     if let Some(known) = known.filter(|known| *known != identity) {
@@ -376,8 +446,20 @@ fn look(
         )));
     }
     let volatile_cache = !read_only && image.is_cached().map_err(failed)?;
-    let entry = images.enter(identity, volume)?;
-    Ok(Ready { opened, entry, record: None, read_only, without_lock, volatile_cache, length })
+    let entry = match purpose {
+        Purpose::Wait => images.entry(identity, false),
+        Purpose::Read | Purpose::Write => images.enter(identity, volume)?,
+    };
+    Ok(Ready {
+        opened,
+        entry,
+        record: None,
+        waits_for: None,
+        read_only,
+        without_lock,
+        volatile_cache,
+        length,
+    })
 }
 
 /// The image as the rbd tools write it.
@@ -423,7 +505,8 @@ impl RbdEngine {
         let opened = match stage {
             Stage::Serving(opened) => opened,
             // An attempt to take the image gives it back when it sees that the session has ended. Until then nobody may open it here.
-            Stage::Taking => {
+            // A lost image may still be releasing its lock.
+            Stage::Taking | Stage::Lost => {
                 let (taking, entry) = (volume.taking.clone(), entry.take());
                 let ended = tokio::spawn(async move {
                     taking.wait().await;
@@ -432,7 +515,7 @@ impl RbdEngine {
                 return timeout(CLOSE_LIMIT, ended).await.is_ok();
             }
             // Dropping the image closes it.
-            Stage::Adopted(_) | Stage::Lost | Stage::Ended => return true,
+            Stage::Adopted(_) | Stage::Ended => return true,
         };
         let volume = Arc::clone(volume);
         let give_back = move || {
@@ -462,6 +545,10 @@ impl Engine for RbdEngine {
         self.volume.traits
     }
 
+    fn waits(&self) -> bool {
+        self.volume.waits
+    }
+
     fn serve(&self) {
         self.volume.take_over();
     }
@@ -478,12 +565,12 @@ impl Engine for RbdEngine {
             // A thread that hangs keeps the turn.
             let turn = timeout(PROVE_LIMIT, Arc::clone(&volume.proving).acquire_owned()).await;
             let turn = turn.map_err(|_| again("Ceph does not answer"))?;
-            let has_lock = volume.has_lock();
+            let (has_lock, asked) = (volume.has_lock(), Arc::clone(&volume));
             let look = move || {
                 let _turn = turn;
                 let owner = if has_lock { opened.image.owner()? } else { None };
                 let is_ours = !has_lock || owner.is_some_and(|owner| owner.0 == opened.connection.address());
-                Ok::<_, RbdError>((is_ours, opened.image.name()?))
+                Ok::<_, RbdError>((is_ours && !asked.waits_in_vain(&opened), opened.image.name()?))
             };
             let found = timeout(PROVE_LIMIT, apart(look, drop)).await;
             let found = found.map_err(|_| again("Ceph does not answer"))??;

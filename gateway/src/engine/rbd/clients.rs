@@ -56,8 +56,24 @@ pub(super) struct Connection {
 pub(super) struct Opened {
     pub(super) image: Image,
     pub(super) connection: Arc<Connection>,
-    _share: Share,
-    _counted: Counted,
+    share: Share,
+    counted: Counted,
+}
+
+impl Opened {
+    /// Opens the image once more through the same connection, for reading. `NOENT` if its name has gone to another image.
+    pub(super) fn again(&self, at: &ImageName) -> Result<Self, RbdError> {
+        let image = Image::open(Arc::clone(&self.connection.client), at, true)?;
+        if image.id()? != self.image.id()? {
+            return Err(RbdError::Call { call: "rbd_open_read_only", errno: Errno::NOENT });
+        }
+        Ok(Self {
+            image,
+            connection: Arc::clone(&self.connection),
+            share: Share::new(&self.share.0),
+            counted: Counted::new(&self.counted.0),
+        })
+    }
 }
 
 /// Counts open images, also those that are being closed.
@@ -78,6 +94,13 @@ impl Drop for Counted {
 
 /// A share in a slot's connection.
 struct Share(Arc<Slot>);
+
+impl Share {
+    fn new(slot: &Arc<Slot>) -> Self {
+        slot.users.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(slot))
+    }
+}
 
 impl Drop for Share {
     fn drop(&mut self) {
@@ -160,7 +183,7 @@ impl Clients {
             Ok(image)
         });
         match opened {
-            Ok(image) => Ok(Opened { image, connection, _share: share, _counted: Counted::new(&self.open) }),
+            Ok(image) => Ok(Opened { image, connection, share, counted: Counted::new(&self.open) }),
             Err(error) => {
                 if error.errno() == Some(Errno::SHUTDOWN) {
                     self.retire(&connection);
@@ -173,9 +196,7 @@ impl Clients {
     fn choose(&self) -> Share {
         // Two callers may choose the same one, which does no harm.
         let slot = self.slots.iter().min_by_key(|slot| slot.users.fetch_add(0, Ordering::Relaxed));
-        let slot = Arc::clone(slot.expect("the config has been checked: there is one"));
-        slot.users.fetch_add(1, Ordering::Relaxed);
-        Share(slot)
+        Share::new(slot.expect("the config has been checked: there is one"))
     }
 
     fn connect(&self, slot: &Slot) -> Result<Arc<Connection>, RbdError> {

@@ -10,6 +10,7 @@ use super::clients::{Opened, refused};
 use super::known::{Known, Whose};
 use super::record::{self, Record, State};
 use crate::engine::{OpenError, Wanted};
+use prometheus_client::metrics::counter::Counter;
 use spline_link::Identity;
 use spline_rbd::{Errno, Owner, RbdError};
 use spline_types::{Epoch, VolumeName};
@@ -20,6 +21,8 @@ pub(super) struct Holder {
     pub(super) known: std::sync::Arc<Known>,
     /// The gateway's id.
     pub(super) gateway: String,
+    /// Counts the sources of migrations that did not release an image.
+    pub(super) shut_out: Counter,
 }
 
 /// What is known of an image before it is taken.
@@ -113,17 +116,35 @@ impl Holder {
                 break_lock(opened, owner).map_err(failed)?;
             }
             opened.image.lock().map_err(failed)?;
+            if self.last(opened, volume)?.is_some_and(|last| last.epoch != plan.last) {
+                return Err(OpenError::Unavailable(format!(
+                    "another gateway has just had the image, try again: volume={volume}"
+                )));
+            }
         }
+        let state = if without_lock { State::Open } else { State::Locked };
+        self.begin(opened, image, plan.epoch, plan.since, state).map_err(failed)
+    }
+
+    /// Stores a new session with an image that has been taken.
+    pub(super) fn begin(
+        &self,
+        opened: &Opened,
+        image: Identity,
+        epoch: Epoch,
+        since: Epoch,
+        state: State,
+    ) -> Result<Record, RbdError> {
         let record = Record {
-            epoch: plan.epoch,
-            since: plan.since,
-            state: if without_lock { State::Open } else { State::Locked },
+            epoch,
+            since,
+            state,
             client: opened.connection.address().to_owned(),
             place: self.known.place().to_owned(),
             gateway: self.gateway.clone(),
         };
         self.known.note(image, record.epoch, true);
-        self.store(opened, &record).map_err(failed)?;
+        self.store(opened, &record)?;
         Ok(record)
     }
 
@@ -217,7 +238,7 @@ impl Holder {
 }
 
 /// Takes the lock away from a client, unless it has lost the lock already.
-fn break_lock(opened: &Opened, owner: &Owner) -> Result<(), RbdError> {
+pub(super) fn break_lock(opened: &Opened, owner: &Owner) -> Result<(), RbdError> {
     match opened.image.break_lock(owner) {
         Err(RbdError::Call { errno: Errno::NOENT, .. }) => Ok(()),
         broken => broken,

@@ -7,9 +7,10 @@ use super::apart::{DroppedApart, apart};
 use super::clients::{self, Clients, Connection, Opened};
 use super::holder::Holder;
 use super::record::{Record, State};
+use super::takeover::{self, Takeover};
 use crate::bell::Bell;
 use crate::buffer::BufferPool;
-use crate::engine::{EngineAnswer, EngineTraits, Standing};
+use crate::engine::{EngineAnswer, EngineTraits, OpenError, Standing};
 use bytes::Bytes;
 use spline_link::extents::EXTENTS_MAX;
 use spline_rbd::{Errno, ImageName, Op, RbdError};
@@ -59,6 +60,8 @@ pub(super) struct Volume {
     pub(super) traits: EngineTraits,
     /// What this session has stored with the image. `None` if it only reads.
     pub(super) record: Option<Record>,
+    /// The source of a migration has the image.
+    pub(super) waits: bool,
     pub(super) buffers: BufferPool,
     /// Bytes that guests see; never decreases.
     pub(super) size: AtomicU64,
@@ -68,13 +71,13 @@ pub(super) struct Volume {
     pub(super) stage: watch::Sender<Stage>,
     /// Requests that librbd carries out, also those whose callers have gone.
     pub(super) running: TaskTracker,
-    /// Attempts to take the image, one at a time.
+    /// Attempts to take the image or to hand it over, one at a time.
     pub(super) taking: TaskTracker,
     /// Room for the data of running requests, in units of [`UNIT`]. Requests whose callers have gone still need theirs.
     pub(super) room: Arc<Semaphore>,
     /// The next process takes over.
     pub(super) left: AtomicBool,
-    /// Threads for status requests.
+    /// Threads for status requests, and for reads past the cache.
     pub(super) statuses: Arc<Semaphore>,
     /// Held while Ceph is asked who has the image.
     pub(super) proving: Arc<Semaphore>,
@@ -90,7 +93,7 @@ impl Volume {
         Arc::new(Semaphore::new((2 * inflight_bytes / UNIT) as usize))
     }
 
-    /// Notices new sizes until the image is dropped.
+    /// Notices new sizes, and destinations that ask for the image, until the image is dropped.
     pub(super) fn attend(self: &Arc<Self>, opened: &Shared) {
         match opened.image.changed().try_clone_to_owned().and_then(Bell::new) {
             Ok(changed) => drop(tokio::spawn(look(changed, Arc::downgrade(opened), Arc::downgrade(self)))),
@@ -146,6 +149,13 @@ impl Volume {
         self.record.as_ref().is_some_and(|record| record.state == State::Locked)
     }
 
+    /// Whether the image that this volume waits for is known to have gone to a third gateway. Blocks.
+    pub(super) fn waits_in_vain(&self, opened: &Opened) -> bool {
+        let takeover =
+            Takeover { holder: &self.holder, opened, volume: &self.name, seen: Some(self.traits.epoch) };
+        self.waits && matches!(takeover.source(), Err(OpenError::Held(_)))
+    }
+
     /// Waits until the lock is ours.
     async fn serving(&self) -> Result<Shared, Fault> {
         if let Stage::Serving(opened) = &*self.stage.borrow() {
@@ -184,6 +194,9 @@ impl Volume {
             return Err(Errno::INVAL);
         }
         match request.op {
+            BlockOp::Read if self.waits && self.traits.volatile_cache => {
+                return self.read_past_cache(running, range).await;
+            }
             BlockOp::Read => return self.read(running, range).await,
             BlockOp::Status => return self.status(running, range).await,
             BlockOp::Cache => {}
@@ -230,6 +243,21 @@ impl Volume {
         }
         buffer.as_mut_slice()[read..].fill(0);
         Ok(EngineAnswer::Data(vec![buffer.freeze()]))
+    }
+
+    /// Opens the image for this read alone. A cache that the image's own options turn on can not be turned off, and does not see what the
+    /// source writes.
+    async fn read_past_cache(&self, running: Running, range: ByteRange) -> Result<EngineAnswer, Errno> {
+        // Never closed.
+        let turn = Arc::clone(&self.statuses).acquire_owned().await.ok();
+        let at = self.at.clone();
+        let open = move || {
+            let opened = Arc::new(DroppedApart::new(running.opened.again(&at)?));
+            Ok::<_, RbdError>((Running { opened, ..running }, turn))
+        };
+        let opened = apart(open, drop).await.map_err(|_| Errno::AGAIN)?;
+        let (running, _turn) = opened.map_err(|error| error.errno().unwrap_or(Errno::IO))?;
+        self.read(running, range).await
     }
 
     async fn status(&self, running: Running, range: ByteRange) -> Result<EngineAnswer, Errno> {
@@ -368,6 +396,35 @@ impl Volume {
         }
     }
 
+    /// Ends the session for the destination of a migration. The lock is not noted as given back, so no later process of this gateway goes
+    /// on with the session.
+    async fn hand_over(&self) {
+        let Ok(opened) = self.serving().await else { return };
+        let _taking = self.taking.token();
+        let is_ours = self.stage.send_if_modified(|stage| {
+            // After an upgrade, the destination asks the next process.
+            let is_ours = matches!(stage, Stage::Serving(_)) && !self.left.load(Ordering::Acquire);
+            if is_ours {
+                self.standing.send_modify(|now| now.lost = true);
+                *stage = Stage::Lost;
+            }
+            is_ours
+        });
+        if !is_ours {
+            return;
+        }
+        self.running.close();
+        self.running.wait().await;
+        // The library flushes its cache first.
+        let volume = self.name.clone();
+        let unlock = move || match opened.image.unlock() {
+            Ok(()) => info!(%volume, "image is handed over to the destination of a migration"),
+            Err(error) => warn!(%volume, %error, "image can not be handed over, the destination takes it"),
+        };
+        // If there is no thread, the destination takes it too.
+        let _ = apart(unlock, drop).await;
+    }
+
     /// Another client has the image: every later request fails.
     pub(super) fn lose(&self) {
         if self.left.load(Ordering::Acquire) {
@@ -428,16 +485,26 @@ async fn done(start: impl FnOnce(oneshot::Sender<Result<u64, Errno>>)) -> Result
     hear.await.map_err(|_| Errno::SHUTDOWN)?
 }
 
-/// Looks at the size of an image when it has changed.
+/// When an image has changed, looks at its size, and whether a destination asks for it.
 async fn look(changed: Bell, image: Weak<DroppedApart<Opened>>, volume: Weak<Volume>) {
     while poll_fn(|cx| changed.poll(cx)).await.is_ok() {
-        let Some(opened) = image.upgrade() else { return };
-        let size = apart(move || opened.image.size(), drop).await;
-        let Some(volume) = volume.upgrade() else { return };
-        match size {
-            Ok(Ok(length)) => volume.measured(length),
-            Ok(Err(error)) => warn!(volume = %volume.name, %error, "size of an image can not be read"),
-            Err(error) => warn!(volume = %volume.name, %error, "size of an image can not be read"),
+        let (Some(opened), Some(volume)) = (image.upgrade(), volume.upgrade()) else { return };
+        let (open, changed) = (Arc::clone(&opened), Arc::clone(&volume));
+        let look = move || {
+            changed.measured(open.image.size()?);
+            Ok::<_, RbdError>(changed.has_lock() && takeover::is_asked(&open, changed.traits.epoch)?)
+        };
+        match apart(look, drop).await {
+            Ok(Ok(true)) => volume.hand_over().await,
+            Ok(Ok(false)) => {}
+            // Without requests, the volume would not find out.
+            Ok(Err(error))
+                if error.errno() == Some(Errno::SHUTDOWN) && !volume.left.load(Ordering::Acquire) =>
+            {
+                volume.take_back(&opened)
+            }
+            Ok(Err(error)) => warn!(volume = %volume.name, %error, "change of an image can not be read"),
+            Err(error) => warn!(volume = %volume.name, %error, "change of an image can not be read"),
         }
     }
 }
