@@ -1,12 +1,13 @@
 //! Three replicas get the same changes. Each logs, truncates, applies, keeps maps, makes checkpoints, purges, restarts and
 //! takes raft snapshots at random times of its own. At the same entry they must have the same content and digests.
 
-use crate::change::{Change, chunk};
+use crate::change::{Change, Entry, chunk};
 use crate::history::{CHUNKS, History};
-use crate::replica::{Replica, STALE};
+use crate::replica::{COPYSET, Replica, STALE};
 use crate::{alone, runtime, seeded, until};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use spline_chunkserver::command::Command;
 use spline_raft::StateMachine;
 use std::path::Path;
 
@@ -169,4 +170,25 @@ fn three_replicas_have_equal_digests() {
     }
     println!("entries={entries} snapshots={installed}");
     assert!(installed > 0, "no raft snapshot was installed");
+}
+
+/// The receiver would lack the cover that the second write needs.
+#[test]
+fn a_raft_snapshot_does_not_begin_before_the_deletion_of_a_clone() {
+    let (_alone, dir) = (alone(), Replica::directory());
+    let to_clone = |change: Change| {
+        let mut command = change.command(COPYSET);
+        command.view.layered = true;
+        Entry { payload: change.payload, ..Command::Chunk(command).into() }
+    };
+    runtime().block_on(async {
+        let mut replica = Replica::open(dir.path()).await;
+        let delete = Command::DeleteVolume(chunk(0).volume).into();
+        replica.log(&[to_clone(Change::write(0, 4096, 1)), to_clone(Change::write(0, 512, 2)), delete]).await;
+        replica.apply(1).await;
+        replica.checkpoint().await.expect("is durable");
+        replica.apply(3).await;
+        assert_eq!(replica.source().0.position.map(|position| position.index), Some(3));
+        replica.stop();
+    });
 }

@@ -64,11 +64,13 @@ impl Source {
         (Checkpoint { position, membership }, Self::at(shared, position, fence))
     }
 
-    /// Returns a reader for the state at the last `applied` entry; `None` if all of it is plain.
+    /// Returns a reader for the state at the last `applied` entry; `None` if the last checkpoint will do, because all is plain.
     pub fn exact(shared: &Arc<Shared>, applied: LogPosition) -> Option<Self> {
         let fence = shared.fence.read().expect("no panic under the lock").clone();
-        let is_needed =
-            !fence.eras().is_empty() || !shared.store.keys().into_iter().all(|key| is_plain(shared, key));
+        // The log after the checkpoint may change a clone that is deleted by now. Without its cover, the receiver would answer otherwise.
+        let is_needed = fence.deleted() != shared.durable().fence.deleted()
+            || !fence.eras().is_empty()
+            || !shared.store.keys().into_iter().all(|key| is_plain(shared, key));
         is_needed.then(|| Self::at(Arc::clone(shared), Some(applied), fence))
     }
 
