@@ -180,10 +180,11 @@ impl GatewayService for Service {
         &self,
         request: Request<pb::TakeOverRequest>,
     ) -> Result<Response<pb::TakeOverReply>, Status> {
-        let name: VolumeName = request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
+        let pb::TakeOverRequest { volume, force } = request.into_inner();
+        let name: VolumeName = volume.parse().map_err(Status::invalid_argument)?;
         let registry = Arc::clone(&self.registry);
         // Runs as a task of its own, because the caller may disconnect in the middle.
-        let taken = tokio::spawn(async move { registry.take_over(&name).await }).await;
+        let taken = tokio::spawn(async move { registry.take_over(&name, force).await }).await;
         match taken.map_err(|error| Status::internal(format!("takeover has ended: error={error}")))? {
             Ok(taken) => {
                 Ok(Response::new(pb::TakeOverReply { taken: taken.is_new, epoch: taken.epoch.get() }))

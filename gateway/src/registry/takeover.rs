@@ -20,11 +20,16 @@ pub(crate) struct Taken {
 }
 
 impl Registry {
-    /// Takes a volume over for the export that waits for it. Does nothing if this gateway has the volume.
+    /// Takes a volume over for the export that waits for it. Does nothing if this gateway has the volume. With `force`, a source that
+    /// can not be fenced counts as dead.
     ///
     /// # Errors
     /// `NotFound` if no export waits, `Held` if the volume has gone elsewhere, `Unavailable` if it may work later.
-    pub(crate) async fn take_over(self: &Arc<Self>, name: &VolumeName) -> Result<Taken, OpenError> {
+    pub(crate) async fn take_over(
+        self: &Arc<Self>,
+        name: &VolumeName,
+        force: bool,
+    ) -> Result<Taken, OpenError> {
         self.let_others_return().await;
         let slot = self.slot(name).await?;
         let taken = async {
@@ -41,7 +46,7 @@ impl Registry {
                     Ok(Taken { is_new: false, epoch: open.engine.traits().epoch })
                 }
                 Some(open) if open.is_due() || open.is_used() => {
-                    Ok(Taken { is_new: true, epoch: self.take(&mut session, open).await? })
+                    Ok(Taken { is_new: true, epoch: self.take(&mut session, open, force).await? })
                 }
                 _ => Err(OpenError::NotFound(format!(
                     "no export of this gateway waits for the volume: volume={name}; start one with --migrate"
@@ -70,7 +75,7 @@ impl Registry {
                 waiting.leaving.cancel();
                 Ok(())
             }
-            (_, Some(_)) if waiting.is_due() => self.take(slot, waiting).await.map(drop),
+            (_, Some(_)) if waiting.is_due() => self.take(slot, waiting, false).await.map(drop),
             _ => Ok(()),
         }
     }
@@ -80,9 +85,11 @@ impl Registry {
         self: &Arc<Self>,
         slot: &mut Option<Arc<Session>>,
         waiting: Arc<Session>,
+        force: bool,
     ) -> Result<Epoch, OpenError> {
         let (name, begun) = (&waiting.name, Instant::now());
-        let engine = match self.engines.open(name, Wanted { turn: Turn::Take, ..waiting.anew() }).await {
+        let engine = match self.engines.open(name, Wanted { turn: Turn::Take, force, ..waiting.anew() }).await
+        {
             Ok(engine) => engine,
             Err(error) => {
                 self.metrics.takeovers_failed.inc();
