@@ -4,10 +4,12 @@
 
 mod ceph;
 mod limit;
+mod shared_files;
 
 pub use ceph::Ceph;
 pub use limit::Limit;
 use serde::{Deserialize, Serialize};
+pub use shared_files::SharedFiles;
 use spline_process::config::{address, duration, path, size};
 use spline_types::ByteSize;
 use spline_types::limits::{REQUEST_BYTES_MAX, VOLUME_INFLIGHT_BYTES, VOLUME_INFLIGHT_REQUESTS};
@@ -91,6 +93,8 @@ pub struct Config {
     pub limits: Vec<Limit>,
     /// Ceph clusters whose RBD images this gateway may serve, one `[[ceph]]` each.
     pub ceph: Vec<Ceph>,
+    /// Directories whose files or block devices other hosts see too, one `[[shared_files]]` each. Only these can be migrated.
+    pub shared_files: Vec<SharedFiles>,
 }
 
 impl Default for Config {
@@ -113,6 +117,7 @@ impl Default for Config {
             inflight_bytes: ByteSize(VOLUME_INFLIGHT_BYTES),
             limits: Vec::new(),
             ceph: Vec::new(),
+            shared_files: Vec::new(),
         }
     }
 }
@@ -164,6 +169,9 @@ impl Config {
                     ceph.name
                 ));
             }
+        }
+        for (at, shared) in self.shared_files.iter().enumerate() {
+            shared.check(&self.shared_files[..at])?;
         }
         path::check_absolute("link_socket", &self.link_socket)
     }
@@ -234,6 +242,10 @@ mod tests {
             "[[ceph]]\nconnections = 0",
             "[[ceph]]\nkeyring = \"relative\"",
             "[[ceph]]\n[[ceph]]\nuser = \"spline\"",
+            "shared_files = [{ path = '/a', records = 'relative' }]",
+            "shared_files = [{ path = '/a', records = '/a' }]",
+            "shared_files = [{ path = '/a', records = '/r' }, { path = '/b', records = '/r' }]",
+            "shared_files = [{ path = '/a', records = '/r' }, { path = '/a/b', records = '/s' }]",
             "[[limit]]\niops = 500",
             "[[limit]]\nvolume = \"disk0\"\niops = 500",
             "[[limit]]\nvolume = \"file:/srv/a\"",

@@ -219,6 +219,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Whether the next process may have taken the volume from this one as soon as it has [adopted](Opener::adopt) it. If the upgrade then
     /// fails, the volume must be opened again.
     fn is_taken_by_adoption(&self) -> bool {
+        self.fences()
+    }
+
+    /// Whether a request that still runs has no effect once the next session has begun.
+    fn fences(&self) -> bool {
         self.traits().epoch.get() > 0
     }
 
@@ -275,7 +280,7 @@ pub(crate) enum Turn {
 pub(crate) struct Wanted {
     /// Nobody wants to write, so a volume that can not be written is accepted.
     pub(crate) read_only: bool,
-    /// Take the volume from another gateway even if its lease has not run out. Has no effect on a local file.
+    /// Take the volume from another gateway even if its lease has not run out. Has no effect on a file that is not shared.
     pub(crate) force: bool,
     /// The session that nebd resumes. nebd will send its unanswered requests again.
     pub(crate) resumes: Option<Epoch>,
@@ -394,6 +399,7 @@ impl Engines {
         let rbd = rbd::Rbd::new(config, id, buffers.clone(), registry);
         let files = file::Files::new(config.file_roots.clone(), config.file_io, buffers)
             .lending(config.lend_files)
+            .sharing(file::Shared::start(config, id))
             .limiting(limits.collect());
         let cluster = (!config.mds.is_empty()).then(|| Cluster::new(config, id, registry));
         Self { cluster, files: Arc::new(files), sizes: file::Sizes::default(), rbd }

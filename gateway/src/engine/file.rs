@@ -11,6 +11,7 @@ mod image_lock;
 mod lend;
 mod open;
 mod overlap;
+mod shared;
 mod sizes;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,8 @@ pub(crate) use open::Files;
 use overlap::Overlaps;
 use rustix::fs::{FlockOperation, flock, fstat};
 use rustix::io::Errno;
+use shared::Role;
+pub(crate) use shared::Shared;
 pub(crate) use sizes::Sizes;
 use spline_file::{Buffer, DiskError};
 use spline_link::Loan;
@@ -40,6 +43,7 @@ use tokio_util::task::TaskTracker;
 pub(crate) struct FileEngine {
     file: Arc<File>,
     traits: EngineTraits,
+    role: Role,
 }
 
 /// The open file, which running requests share.
@@ -74,16 +78,30 @@ impl Engine for FileEngine {
         self.traits
     }
 
-    /// The file is locked, so nobody can take it. Whether its name now belongs to another file is not checked.
+    fn waits(&self) -> bool {
+        matches!(self.role, Role::Waits(_))
+    }
+
+    /// A shared file has epochs, but its disk knows nothing of them.
+    fn fences(&self) -> bool {
+        false
+    }
+
+    /// A local file is locked, so nobody can take it. Whether its name now belongs to another file is not checked.
     fn prove(&self, _: bool) -> BoxFuture<'_, Result<(), OpenError>> {
-        Box::pin(std::future::ready(Ok(())))
+        match &self.role {
+            Role::Local => Box::pin(std::future::ready(Ok(()))),
+            Role::Holds(holding) => Box::pin(holding.prove()),
+            Role::Waits(waiting) => Box::pin(waiting.prove()),
+        }
     }
 
     fn begin_writing(&self, shared: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         let file = Arc::clone(&self.file);
-        let read_only = self.traits.read_only;
+        let read_only = self.traits.read_only || self.waits();
         Box::pin(async move {
-            if read_only {
+            let _running = file.running.token();
+            if read_only || file.running.is_closed() {
                 return Ok(());
             }
             let locked = tokio::task::spawn_blocking(move || file.begin_writing(shared)).await;
@@ -105,7 +123,7 @@ impl Engine for FileEngine {
         request: BlockRequest,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
-        let file = Arc::clone(&self.file);
+        let (file, waits) = (Arc::clone(&self.file), self.waits());
         Box::pin(async move {
             let hold = file.overlaps.hold(request.range, request.op.modifies()).await;
             // Counted before the check, so that either `close` waits for this request, or the request sees that the engine is closed.
@@ -116,14 +134,14 @@ impl Engine for FileEngine {
             // If the caller drops the request, it still runs, and keeps its range and its token until the kernel has finished it.
             let carried_out = tokio::task::spawn_blocking(move || {
                 let _held = (hold, token);
-                file.carry_out(request, &payload)
+                if waits { file.carry_out_waiting(request) } else { file.carry_out(request, &payload) }
             });
             carried_out.await.map_err(|_| Fault::Internal)?
         })
     }
 
     fn lends(&self) -> bool {
-        self.file.lends
+        self.file.lends && !self.waits() && !self.file.running.is_closed()
     }
 
     fn lend(&self, writes: bool) -> BoxFuture<'_, Result<Loan, OpenError>> {
@@ -147,6 +165,10 @@ impl Engine for FileEngine {
         Box::pin(async move {
             self.file.running.close();
             self.file.running.wait().await;
+            if let Role::Holds(holding) = &self.role {
+                // If this fails, the watch of the record tries again and tells.
+                let _ = holding.let_go().await;
+            }
             !self.file.disk.is_damaged()
         })
     }
@@ -154,6 +176,12 @@ impl Engine for FileEngine {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.release().await;
+            let lost = self.file.standing.borrow().lost;
+            match &self.role {
+                Role::Local => {}
+                Role::Holds(holding) => return holding.close(lost).await,
+                Role::Waits(_) => return,
+            }
             let (file, path) = (&self.file.disk.buffered, self.file.path.display());
             // Other holders of the descriptors no longer use them, so the next user may have the file at once.
             image_lock::give_back(file.as_fd());

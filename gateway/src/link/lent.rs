@@ -49,7 +49,7 @@ impl LentLink {
         let session = Arc::clone(&membership.session);
         let volume = &session.name;
         if !session.engine.lends() {
-            // `lend_files` was switched off after nebd borrowed the file.
+            // `lend_files` was switched off after nebd borrowed the file, or the file goes to another host.
             self.say(Message::Recall).await;
         }
         let ending = loop {
@@ -77,10 +77,10 @@ impl LentLink {
         };
         refuse_orders(&mut membership);
         // A gateway that ends, or passes the volume on, does not recall the file, so the guest notices nothing.
-        if matches!(ending, Ending::Leaving)
+        let is_closed = matches!(ending, Ending::Leaving)
             && !links.registry.is_leaving()
-            && !session.passing.load(Ordering::Acquire)
-        {
+            && !session.passing.load(Ordering::Acquire);
+        if is_closed || matches!(ending, Ending::Lost) {
             self.recall(links.drain_limit).await;
         }
         info!(%volume, reason = %ending, "link is closed");

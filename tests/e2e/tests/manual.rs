@@ -61,12 +61,19 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         ("spline-gateway", "spline-gateway", ""),
         ("[[limit]] of spline-gateway", "spline-gateway", "[[limit]]\nvolume = \"file:/a\"\niops = 500\n"),
         ("[[ceph]] of spline-gateway", "spline-gateway", "[[ceph]]\n"),
+        (
+            "[[shared_files]] of spline-gateway",
+            "spline-gateway",
+            "[[shared_files]]\npath = \"/a\"\nrecords = \"/b\"\n",
+        ),
         ("spline-chunkserver", "spline-chunkserver", ""),
         ("spline-mds", "spline-mds", ""),
         ("spline-worker", "spline-worker", ""),
     ] {
         let section_of = |table: &Table| {
-            ["export", "limit", "ceph"].iter().find_map(|name| table.get(*name)?.get(0).cloned())
+            ["export", "limit", "ceph", "shared_files"]
+                .iter()
+                .find_map(|name| table.get(*name)?.get(0).cloned())
         };
         let keys = |table: Table| match section_of(&table) {
             Some(section) => section.as_table().cloned().unwrap_or_default(),

@@ -6,6 +6,7 @@
 use super::{File, FileEngine};
 use crate::engine::file::Files;
 use crate::engine::{Legacy, OpenError, Passed};
+use rustix::fs::{OFlags, fcntl_getfl};
 use std::path::Path;
 
 impl Files {
@@ -20,8 +21,14 @@ impl Files {
             OpenError::Internal(format!("file was passed on without a descriptor: path={shown}"))
         })?;
         self.may_serve(path)?;
+        if fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::PATH)) {
+            return Err(OpenError::Held(format!("file has just gone to another gateway: path={shown}")));
+        }
         let opened = self.lock_and_look(path, file, !legacy.read_only, Some(legacy.identity))?;
-        Ok(self.serve(path, opened))
+        match self.place(path)?.filter(|_| !legacy.read_only) {
+            Some(place) => self.go_on(place, opened, legacy.epoch),
+            None => Ok(self.serve(path, opened)),
+        }
     }
 }
 

@@ -18,6 +18,14 @@ impl File {
         if self.disk.is_damaged() {
             return Err(OpenError::Internal(spline_file::DiskError::Damaged.to_string()));
         }
+        // A closed engine may have dropped its lock.
+        let _running = self.running.token();
+        if self.running.is_closed() {
+            return Err(OpenError::Unavailable(format!(
+                "file is being closed: path={}",
+                self.path.display()
+            )));
+        }
         let lent = || -> Result<Loan, Errno> {
             let file = &self.disk.buffered;
             let access = if writes { OFlags::RDWR } else { OFlags::RDONLY };

@@ -3,10 +3,11 @@
 //! Called by `Engines`, on a thread that may block.
 
 use super::overlap::Overlaps;
+use super::shared::{Place, Role, Shared};
 use super::{File, FileEngine};
 use crate::buffer::BufferPool;
 use crate::config::FileIo;
-use crate::engine::{EngineTraits, OpenError, Standing, Wanted, replaced};
+use crate::engine::{EngineTraits, OpenError, Standing, Turn, Wanted, replaced};
 use rustix::fs::{
     FileType, FlockOperation, Mode, OFlags, ResolveFlags, SeekFrom, Stat, fcntl_getfl, fcntl_setfl, flock,
     fstat, ioctl_blksszget, major, minor, open, openat2, seek,
@@ -28,22 +29,23 @@ use tracing::info;
 /// Longest wait for a locked file. The files of a killed gateway stay locked a little longer than its process exists, until the kernel
 /// has ended its last operations. Far below the time that nebd waits for a welcome.
 const LOCK_LIMIT: Duration = Duration::from_secs(5);
-/// Time between two attempts to lock a file.
-const LOCK_RETRY: Duration = Duration::from_millis(10);
+/// Time between two attempts to lock a file. In a migration a guest waits that long.
+const LOCK_RETRY: Duration = Duration::from_millis(3);
 
 /// Opens files: where they may be, and how they are used.
 pub(crate) struct Files {
     roots: Vec<PathBuf>,
     io: FileIo,
     lends: bool,
+    shared: Option<Shared>,
     limits: Vec<(PathBuf, VolumeLimits)>,
     buffers: BufferPool,
     lock_limit: Duration,
 }
 
-/// An open, locked file.
+/// An open file.
 pub(super) struct Opened {
-    disk: Disk,
+    pub(super) disk: Disk,
     is_device: bool,
     read_only: bool,
     rotational: bool,
@@ -53,12 +55,17 @@ pub(super) struct Opened {
 
 impl Files {
     pub(crate) fn new(roots: Vec<PathBuf>, io: FileIo, buffers: BufferPool) -> Self {
-        Self { roots, io, lends: true, limits: Vec::new(), buffers, lock_limit: LOCK_LIMIT }
+        Self { roots, io, lends: true, shared: None, limits: Vec::new(), buffers, lock_limit: LOCK_LIMIT }
     }
 
     /// Sets whether files are lent.
     pub(crate) fn lending(self, lends: bool) -> Self {
         Self { lends, ..self }
+    }
+
+    /// Sets which files other hosts see too.
+    pub(crate) fn sharing(self, shared: Shared) -> Self {
+        Self { shared: Some(shared), ..self }
     }
 
     /// Sets the limits of files.
@@ -90,7 +97,34 @@ impl Files {
     /// `NotFound` if the file does not exist or is not below a root, `Held` if somebody else uses it, `Replaced` if it is not the known
     /// one, `Internal` otherwise.
     pub(crate) fn open(&self, path: &Path, wanted: &Wanted) -> Result<FileEngine, OpenError> {
-        Ok(self.serve(path, self.open_locked(path, wanted)?))
+        let place = self.place(path)?;
+        if let Some(kept) = wanted.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
+            let opened = self.lock_and_look(path, kept, true, wanted.known)?;
+            return match place {
+                Some(place) => self.go_on(place, opened, wanted.resumes.unwrap_or(Epoch::new(0))),
+                None => Ok(self.serve(path, opened)),
+            };
+        }
+        let (buffered, writable) = match self.resolve(path, OFlags::RDWR) {
+            Ok(fd) => (fd, true),
+            Err(Errno::ROFS | Errno::ACCESS | Errno::PERM) if wanted.read_only => {
+                (self.resolve(path, OFlags::RDONLY).map_err(|error| refused(path, error))?, false)
+            }
+            Err(error) => return Err(refused(path, error)),
+        };
+        match (place.filter(|_| writable), wanted.turn) {
+            (Some(place), Turn::Wait) => self.wait(place, buffered, wanted),
+            (Some(place), Turn::Alone | Turn::Take) => self.claim(place, buffered, wanted),
+            (None, Turn::Alone) => {
+                Self::give_way(path, &buffered, wanted)?;
+                Ok(self.serve(path, self.lock_and_look(path, buffered, writable, wanted.known)?))
+            }
+            (None, Turn::Wait | Turn::Take) => Err(OpenError::NotFound(format!(
+                "only a shared file can be migrated: path={}; if both hosts see it, name its directory in [[shared_files]] in the \
+                 config of both gateways and reload them",
+                path.display()
+            ))),
+        }
     }
 
     pub(super) fn serve(&self, path: &Path, opened: Opened) -> FileEngine {
@@ -122,27 +156,23 @@ impl Files {
             run_since: Epoch::new(0),
             on_unavailable: OnUnavailable::Wait,
         };
-        FileEngine { file: Arc::new(file), traits }
+        FileEngine { file: Arc::new(file), traits, role: Role::Local }
     }
 
-    fn open_locked(&self, path: &Path, wanted: &Wanted) -> Result<Opened, OpenError> {
-        if let Some(kept) = wanted.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
-            return self.lock_and_look(path, kept, true, wanted.known);
-        }
-        let (buffered, writable) = match self.resolve(path, OFlags::RDWR) {
-            Ok(fd) => (fd, true),
-            Err(Errno::ROFS | Errno::ACCESS | Errno::PERM) if wanted.read_only => {
-                (self.resolve(path, OFlags::RDONLY).map_err(|error| refused(path, error))?, false)
-            }
-            Err(error) => return Err(refused(path, error)),
-        };
-        let is_locked = || flock(&buffered, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
+    /// `None` if the file is not shared with other hosts.
+    pub(super) fn place(&self, path: &Path) -> Result<Option<Place>, OpenError> {
+        self.shared.as_ref().map_or(Ok(None), |shared| shared.place(path))
+    }
+
+    /// See [`Wanted::gives_way`].
+    pub(super) fn give_way(path: &Path, file: &OwnedFd, wanted: &Wanted) -> Result<(), OpenError> {
+        let is_locked = || flock(file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
         if wanted.gives_way && is_locked() {
             let why =
                 format!("file is locked by a process that has not reconnected yet: path={}", path.display());
             return Err(OpenError::Unavailable(why));
         }
-        self.lock_and_look(path, buffered, writable, wanted.known)
+        Ok(())
     }
 
     /// Returns the open file that a nebd has kept, if its path still leads to the same file. nebd is not trusted here.
@@ -163,8 +193,6 @@ impl Files {
         known: Option<Identity>,
     ) -> Result<Opened, OpenError> {
         let shown = path.display();
-        let failed =
-            |error: Errno| OpenError::Internal(format!("can not use a file: path={shown} error={error}"));
         let lock = if writable {
             FlockOperation::NonBlockingLockExclusive
         } else {
@@ -176,8 +204,21 @@ impl Files {
                     "file is in use by another process, or is exported here by another path: path={shown}; see lslocks"
                 ))
             }
-            error => failed(error),
+            error => unusable(path, error),
         })?;
+        self.look(path, buffered, writable, known)
+    }
+
+    /// Finds out the properties of an open file.
+    pub(super) fn look(
+        &self,
+        path: &Path,
+        buffered: OwnedFd,
+        writable: bool,
+        known: Option<Identity>,
+    ) -> Result<Opened, OpenError> {
+        let shown = path.display();
+        let failed = |error| unusable(path, error);
         let stat = fstat(&buffered).map_err(failed)?;
         let device = match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => false,
@@ -253,6 +294,10 @@ pub(super) fn retried(limit: Duration, take: impl Fn() -> Result<(), Errno>) -> 
     }
 }
 
+fn unusable(path: &Path, error: Errno) -> OpenError {
+    OpenError::Internal(format!("can not use a file: path={} error={error}", path.display()))
+}
+
 fn refused(path: &Path, error: Errno) -> OpenError {
     let shown = path.display();
     match error {
@@ -292,7 +337,7 @@ pub(super) fn geometry(file: &OwnedFd, device: bool) -> Result<Geometry, Errno> 
 }
 
 /// Opens the same file again for direct IO, if the file system supports that.
-fn direct(file: &OwnedFd, writable: bool, path: &Path) -> Option<OwnedFd> {
+pub(super) fn direct(file: &OwnedFd, writable: bool, path: &Path) -> Option<OwnedFd> {
     let access = if writable { OFlags::RDWR } else { OFlags::RDONLY };
     match reopen(file, access | OFlags::DIRECT) {
         Ok(fd) => Some(fd),

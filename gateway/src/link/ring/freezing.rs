@@ -84,7 +84,7 @@ impl RingLink {
     /// Waits for running requests, withdraws the rest, and hands the link over.
     pub(super) async fn freeze(mut self, freeze: Freeze) {
         let stopped = Instant::now();
-        let fenced = self.session.engine.traits().epoch.get() != 0;
+        let fenced = self.session.engine.fences();
         let drained = poll_fn(|cx| self.poll_drain(cx));
         match fenced {
             // A request that still runs has no effect once the next session has begun.

@@ -1,0 +1,139 @@
+//! Files and block devices that several hosts see. Their gateways take turns by a record for each file, in a directory that all share.
+//!
+//! Used by `Files`. Storage of this kind can not refuse a host, and a device's locks are local to each host. So the source fences
+//! itself, and the destination waits for its word (`one_writer`):
+//!
+//! | | destination | source | state of the record |
+//! |---|---|---|---|
+//! | 1 | knocks, and reads past the page cache (`waiting`) | looks more often (`holding`) | held |
+//! | 2 | asks (`opening`) | | held |
+//! | 3 | | loses its session, which recalls the file | yielding |
+//! | 4 | | proves that nobody on its host has the file, and syncs | yielded |
+//! | 5 | locks the file, and empties its page cache | | held, in the next epoch |
+//!
+//! A gateway that is killed at any step goes on from the record. `turns` has the rules, `record` the bytes, `store` the file.
+
+mod holding;
+mod opening;
+mod record;
+mod store;
+mod turns;
+mod waiting;
+
+use crate::config::{Config, SharedFiles};
+use crate::engine::OpenError;
+use holding::{Holding, Holdings};
+use record::Name;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use store::Store;
+use waiting::Waiting;
+
+/// Time between two looks at a record while nobody waits. Each costs a few calls to a file server.
+const LOOK_SELDOM: Duration = Duration::from_millis(500);
+/// The same while a guest may be paused.
+const LOOK_OFTEN: Duration = Duration::from_millis(5);
+/// Time between two knocks of a gateway that waits. Each is a synced write.
+const KNOCK_EVERY: Duration = Duration::from_secs(5);
+/// Time between attempts to list records whose file system is not mounted yet.
+const LIST_RETRY: Duration = Duration::from_secs(10);
+
+/// What an engine has to do with other hosts.
+pub(super) enum Role {
+    /// Nothing.
+    Local,
+    /// It has the file, or had it.
+    Holds(Arc<Holding>),
+    /// It waits for the file.
+    Waits(Arc<Waiting>),
+}
+
+/// The shared directories of a gateway.
+#[derive(Clone)]
+pub(crate) struct Shared {
+    sections: Vec<SharedFiles>,
+    me: Name,
+    holdings: Arc<Holdings>,
+}
+
+/// One shared file, as this gateway sees it.
+#[derive(Clone)]
+pub(super) struct Place {
+    path: PathBuf,
+    store: Store,
+    me: Name,
+    holdings: Arc<Holdings>,
+}
+
+impl Shared {
+    /// Begins to look after the files that earlier processes of this gateway have not given back. Must be called in a runtime.
+    pub(crate) fn start(config: &Config, id: &str) -> Self {
+        let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+        let me = Name::new(id, &format!("{}:{}", machine.trim(), config.link_socket.display()));
+        let shared = Self { sections: config.shared_files.clone(), me, holdings: Arc::default() };
+        for section in &shared.sections {
+            tokio::spawn(shared.clone().inherit(section.clone(), config.session_grace));
+        }
+        shared
+    }
+
+    async fn inherit(self, section: SharedFiles, grace: Duration) {
+        let records = section.records.clone();
+        let list = move || -> std::io::Result<()> {
+            for entry in std::fs::read_dir(&section.records)? {
+                let inside = entry?.file_name().to_string_lossy().replace("%2F", "/").replace("%25", "%");
+                if let Ok(Some(place)) = self.place(&section.path.join(inside)) {
+                    Holding::inherit(place, grace);
+                }
+            }
+            Ok(())
+        };
+        while let Ok(Err(error)) = tokio::task::spawn_blocking(list.clone()).await {
+            tracing::warn!(records = %records.display(), %error, "can not list the records of shared files; create or mount the directory");
+            tokio::time::sleep(LIST_RETRY).await;
+        }
+    }
+
+    /// `None` if the file belongs to this host alone. Only looks at the name, because the links to a device lead elsewhere on each host.
+    pub(super) fn place(&self, path: &Path) -> Result<Option<Place>, OpenError> {
+        let refused = |why| Err(OpenError::NotFound(format!("{why}: path={}", path.display())));
+        if self.sections.iter().any(|section| path.starts_with(&section.records)) {
+            return refused("the directory of records can not contain volumes");
+        }
+        let found = self.sections.iter().find_map(|it| Some((it, path.strip_prefix(&it.path).ok()?)));
+        let Some((section, inside)) = found else { return Ok(None) };
+        if inside.components().any(|part| part == Component::ParentDir) {
+            return refused("a shared file must be named without \"..\"");
+        }
+        let parts: Vec<_> = inside.iter().map(|part| part.to_string_lossy().replace('%', "%25")).collect();
+        let store = Store(section.records.join(parts.join("%2F")));
+        Ok(Some(Place {
+            path: path.to_owned(),
+            store,
+            me: self.me.clone(),
+            holdings: Arc::clone(&self.holdings),
+        }))
+    }
+}
+
+impl Place {
+    /// The refusal of an export whose epoch is over.
+    fn over(&self) -> OpenError {
+        OpenError::Held(format!(
+            "another gateway has taken the file in the meantime, unanswered writes are not carried out: path={} record={}",
+            self.path.display(),
+            self.store.0.display()
+        ))
+    }
+}
+
+/// Runs `work` on a thread that may block.
+async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
+    on: &Arc<S>,
+    work: impl FnOnce(&S) -> Result<T, OpenError> + Send + 'static,
+) -> Result<T, OpenError> {
+    let on = Arc::clone(on);
+    let done = tokio::task::spawn_blocking(move || work(&on)).await;
+    done.map_err(|error| OpenError::Internal(format!("can not look at a record: error={error}")))?
+}
