@@ -285,7 +285,8 @@ impl Copyset {
                 Box::pin(self.seal(&command)).await?;
                 continue;
             }
-            let has_session = !command.view.snapshot && command.op != ChunkOp::Cover;
+            let has_session =
+                !command.view.snapshot && command.op != ChunkOp::Cover && command.fence.epoch.get() > 0;
             if has_session && self.known_epoch(&command) < command.fence.epoch {
                 // The rare cases are boxed, so that the state of every request stays small.
                 Box::pin(self.log_epoch(&command)).await?;

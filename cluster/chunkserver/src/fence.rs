@@ -108,7 +108,12 @@ impl FenceTable {
             let lives = !self.is_deleted(volume) && self.eras_of(volume).living.has(command.view.era);
             return if lives { Ok(()) } else { Err(Fault::Invalid(Invalid::Gone)) };
         }
-        let has_session = !matches!(command.op, ChunkOp::Fill | ChunkOp::Cover);
+        let has_session = match command.op {
+            ChunkOp::Fill | ChunkOp::Cover => false,
+            // No session has epoch 0. The destination of a migration reads with it.
+            ChunkOp::Read | ChunkOp::Status => command.fence.epoch.get() > 0,
+            _ => true,
+        };
         self.check_epoch(volume, if has_session { command.fence.epoch } else { self.epoch(volume) })
     }
 

@@ -135,6 +135,22 @@ impl ClusterClient {
         Ok(opened)
     }
 
+    /// Opens a session for the destination of a migration. `options.resumes` is the epoch at which it began to wait. The source can write
+    /// until [`VolumeClient::fence_off_source`] has returned.
+    ///
+    /// # Errors
+    /// As [`ClusterClient::wait_for`].
+    pub async fn take_over(
+        &self,
+        volume: &VolumeName,
+        gateway: &str,
+        options: OpenOptions,
+    ) -> Result<OpenedSession, MetaError> {
+        let opened = self.shared.network.mds.take_over(volume, gateway, options).await?;
+        self.learn_routes(all_copysets(&opened)).await;
+        Ok(opened)
+    }
+
     /// Renews the leases of a gateway's sessions. The answer names those that are lost. Describes them if the metadata was restored.
     ///
     /// # Errors
@@ -257,6 +273,11 @@ impl ClusterClient {
 }
 
 /// The copysets of a volume and of its layers.
-fn all_copysets(opened: &OpenedSession) -> HashSet<CopysetId> {
-    opened.segments.values().flat_map(|s| s.iter().copied()).chain(copysets_of(&opened.layers)).collect()
+pub(crate) fn all_copysets(opened: &OpenedSession) -> HashSet<CopysetId> {
+    opened
+        .segments
+        .values()
+        .flat_map(|s| crate::fencing::turns(s).iter().copied())
+        .chain(copysets_of(&opened.layers))
+        .collect()
 }

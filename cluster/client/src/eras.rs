@@ -85,6 +85,11 @@ impl Eras {
         Self { session, cut, era: AtomicU64::new(era.get()), may_hold: AtomicBool::new(false) }
     }
 
+    /// False for a data path that only reads or fills.
+    pub(crate) const fn has_session(&self) -> bool {
+        self.session.1.get() > 0
+    }
+
     /// The era of an attempt that begins now.
     pub(crate) fn now(&self) -> Era {
         Era::new(self.era.load(Ordering::SeqCst))

@@ -5,11 +5,11 @@
 //! command for this: a copyset that is asked for the status of a chunk logs the epoch of the call before it answers
 //! (`fence_before_serve`). Must never know: which sessions need it.
 
+use crate::OpenedSession;
 use crate::layers::covers::TRUST;
 use crate::layers::is_layered;
 use crate::transport::Network;
 use crate::volume::{Aim, Session, Span, VolumeClient};
-use crate::{OpenedSession, SessionState};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
@@ -25,6 +25,8 @@ use tokio::time::Instant;
 /// Copysets that log a session's epoch at the same time before it is served. Each writes a log entry, and those of one disk share its
 /// syncs.
 const PARALLEL: usize = 64;
+/// The same for a takeover, for which a guest waits: one round for all but the largest clusters.
+const PARALLEL_TAKEOVER: usize = 1024;
 /// After this time without an answer a copyset is put back and asked again later, so that the next can be asked. Long enough to give up
 /// on a hanging leader.
 const TURN: Duration = Duration::from_secs(2);
@@ -65,7 +67,7 @@ impl Places {
     /// Adds the copysets of an allocated segment.
     pub(crate) fn add(&self, segment: SegmentIndex, copysets: &[CopysetId]) {
         let mut chunks = self.chunks();
-        for (copyset, index) in copysets.iter().zip(segment.get() * SEGMENT_CHUNKS..) {
+        for (copyset, index) in turns(copysets).iter().zip(segment.get() * SEGMENT_CHUNKS..) {
             chunks.entry(*copyset).or_insert(ChunkIndex::new(index));
         }
     }
@@ -82,6 +84,12 @@ impl Places {
     fn chunks(&self) -> MutexGuard<'_, HashMap<CopysetId, ChunkIndex>> {
         self.chunks.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The start of a segment's copysets that the rest only repeats. It spares a large volume millions of look-ups.
+pub(crate) fn turns(copysets: &[CopysetId]) -> &[CopysetId] {
+    let period = (1..copysets.len()).find(|period| copysets.starts_with(&copysets[*period..]));
+    &copysets[..period.unwrap_or(copysets.len())]
 }
 
 /// The progress of openings that were given up, so that the next attempt continues there.
@@ -132,6 +140,31 @@ impl VolumeClient {
     /// # Errors
     /// Why older sessions still can.
     pub async fn fence_off_older(&self, limit: Duration) -> Result<(), NotFenced> {
+        let fenced = self.log_epoch(PARALLEL, limit).await;
+        if fenced != Err(NotFenced::Lost) && !self.places.known(1).is_empty() {
+            // So long an older session may read a layer without asking a copyset. It may have one even if this session has none.
+            tokio::time::sleep(TRUST).await;
+        }
+        fenced
+    }
+
+    /// As [`VolumeClient::fence_off_older`], for the source of a migration, whose guest has stopped. For 250 ms more, that gateway may
+    /// read a clone's block from its layer although this session has written it.
+    ///
+    /// # Errors
+    /// Why the source may still write.
+    pub async fn fence_off_source(&self, limit: Duration) -> Result<(), NotFenced> {
+        self.log_epoch(PARALLEL_TAKEOVER, limit).await
+    }
+
+    /// Finds the leader of each copyset, and connects to it. Logs nothing if this data path has no session.
+    pub(crate) async fn find_leaders(&self) {
+        let mut places = self.places.known(usize::MAX).into();
+        // Requests find the others by themselves.
+        let _ = self.session.fence_off(&mut places, PARALLEL, Instant::now() + TURN).await;
+    }
+
+    async fn log_epoch(&self, parallel: usize, limit: Duration) -> Result<(), NotFenced> {
         let (volume, epoch) = (self.volume, self.epoch);
         let unfinished = self.cluster.unfinished();
         let (begun, places) = (Instant::now(), self.places.known(usize::MAX));
@@ -139,14 +172,10 @@ impl VolumeClient {
         let mut waiting: VecDeque<Place> =
             places.iter().copied().filter(|(copyset, _)| !told.contains(copyset)).collect();
         let asked = waiting.len();
-        let fenced = self.session.fence_off(&mut waiting, PARALLEL, begun + limit).await;
+        let fenced = self.session.fence_off(&mut waiting, parallel, begun + limit).await;
         let took = begun.elapsed();
         let Ok(fault) = fenced else { return Err(NotFenced::Lost) };
         self.session.metrics.fenced(asked - waiting.len(), took);
-        if !places.is_empty() {
-            // So long an older session may read a layer without asking a copyset. It may have one even if this session has none.
-            tokio::time::sleep(TRUST).await;
-        }
         if waiting.is_empty() {
             tracing::info!(%volume, %epoch, copysets = asked, ?took, "older sessions are shut out");
             return Ok(());
@@ -197,7 +226,7 @@ impl VolumeClient {
     pub async fn prove_empty(&self, gateway: &str) -> Result<(), Fault> {
         let session = [(self.volume, self.epoch)];
         let renewal = self.of_metadata("prove the session", || self.cluster.renew(gateway, &session)).await?;
-        if renewal.sessions.iter().any(|session| session.state == SessionState::Lost) {
+        if renewal.sessions.iter().any(|session| session.state.is_over()) {
             self.fence();
             return Err(Fault::Fenced);
         }

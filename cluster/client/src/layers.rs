@@ -214,7 +214,8 @@ impl<N: Network> Session<N> {
         let mut body = self.call(span, aim, Vec::new(), look.give_up_at).await?;
         let cover = cover_of(&span, &mut body)?;
         known.learn(&cover, now);
-        if is_live {
+        // Without a session, somebody else changes the clone at any time.
+        if is_live && self.eras.has_session() {
             self.covers.confirmed(now);
         }
         match cover.has_any(span.range) {

@@ -15,7 +15,7 @@
 //! `testimony` keeps what restored metadata must be told.
 //!
 //! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`], [`flatten`] and [`writer`] serve the worker
-//! and the command line too; `renewing` keeps their leases.
+//! and the command line too; `renewing` keeps their leases. [`waiter`] reads a volume whose session another gateway has.
 
 pub mod client;
 pub mod fencing;
@@ -23,6 +23,7 @@ pub mod flatten;
 pub mod meta;
 pub mod snapshot;
 pub mod volume;
+pub mod waiter;
 pub mod writer;
 
 mod attempt;
@@ -42,4 +43,5 @@ pub use layers::Layer;
 pub use meta::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, SessionState};
 pub use snapshot::SnapshotReader;
 pub use volume::{Span, SpanAnswer, VolumeClient};
+pub use waiter::Waiter;
 pub use writer::VolumeWriter;

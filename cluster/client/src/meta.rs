@@ -180,6 +180,14 @@ pub enum SessionState {
     },
     /// A newer session exists, or the volume is gone.
     Lost,
+    /// The destination of a migration has the newer session.
+    TakenOver,
+}
+
+impl SessionState {
+    pub(crate) const fn is_over(&self) -> bool {
+        !matches!(self, Self::Alive { .. })
+    }
 }
 
 /// Routes, as the metadata server knows them.

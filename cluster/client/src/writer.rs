@@ -4,7 +4,7 @@
 
 use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
-use crate::meta::{MetaError, OpenOptions, SessionState};
+use crate::meta::{MetaError, OpenOptions};
 use crate::renewing::{Renewing, renewal_period};
 use crate::volume::{Span, VolumeClient};
 use bytes::Bytes;
@@ -76,7 +76,7 @@ async fn renew(client: VolumeClient, holder: String, lease: Duration) {
     loop {
         tokio::time::sleep(renewal_period(lease)).await;
         match client.cluster.renew(&holder, &[(client.volume, client.epoch)]).await {
-            Ok(renewal) if renewal.sessions.iter().any(|it| it.state == SessionState::Lost) => {
+            Ok(renewal) if renewal.sessions.iter().any(|it| it.state.is_over()) => {
                 return client.fence();
             }
             Ok(_) => {}

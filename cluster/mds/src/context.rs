@@ -1,7 +1,7 @@
 //! State that all operations share: the ledger, the soft state and the configuration.
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger), leases,
-//! topology, transfers, crew.
+//! topology, transfers, crew, waiters.
 
 use crate::config::Config;
 use crate::lease::Leases;
@@ -10,6 +10,7 @@ use crate::metrics::Metrics;
 use crate::refusal::Refusal;
 use crate::tasks::crew::Crew;
 use crate::topology::Topology;
+use crate::waiters::Waiters;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -51,6 +52,7 @@ pub struct Context {
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
     crew: Mutex<Crew>,
+    waiters: Mutex<Waiters>,
     /// Notified of each report.
     reported: Notify,
     age: Arc<Age>,
@@ -67,6 +69,7 @@ impl Context {
         }
         let topology = Mutex::new(topology);
         Self {
+            waiters: Mutex::new(Waiters::new(config.lease)),
             ledger,
             config,
             metrics,
@@ -166,6 +169,11 @@ impl Context {
     /// Locks what is known of workers.
     pub fn crew(&self) -> MutexGuard<'_, Crew> {
         self.crew.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the leases of waiting gateways.
+    pub fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases.

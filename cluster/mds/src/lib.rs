@@ -44,6 +44,7 @@ pub mod tasks;
 pub mod term;
 pub mod topology;
 pub mod volume;
+pub mod waiters;
 
 pub use config::Config;
 

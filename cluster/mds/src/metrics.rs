@@ -82,6 +82,7 @@ pub struct Metrics {
     volumes: Gauge,
     deletions: Gauge,
     sessions: Gauge,
+    waiters: Gauge,
     operators: Gauge,
     chunkservers: Family<State, Gauge>,
     copysets: Family<State, Gauge>,
@@ -101,6 +102,8 @@ pub struct Levels {
     pub deletions: usize,
     /// Sessions with a valid lease.
     pub sessions: usize,
+    /// Leases of gateways that wait for a volume.
+    pub waiters: usize,
     /// Replacements and transfers in progress.
     pub operators: usize,
     /// Number of chunkservers in each state.
@@ -128,6 +131,7 @@ impl Metrics {
             volumes: Gauge::default(),
             deletions: Gauge::default(),
             sessions: Gauge::default(),
+            waiters: Gauge::default(),
             operators: Gauge::default(),
             chunkservers: Family::default(),
             copysets: Family::default(),
@@ -152,6 +156,7 @@ impl Metrics {
         mds.register("volumes", "Volumes", m.volumes);
         mds.register("deletions", "Deleted volumes whose chunks are not all removed", m.deletions);
         mds.register("sessions", "Sessions with a live lease", m.sessions);
+        mds.register("waiters", "Gateways that wait for a volume, once for each volume", m.waiters);
         mds.register("operators", "Operators in flight", m.operators);
         mds.register("chunkservers", "Chunkservers, by state", m.chunkservers);
         mds.register("copysets", "Copysets, by state", m.copysets);
@@ -201,6 +206,7 @@ impl Metrics {
         self.volumes.set(levels.volumes as i64);
         self.deletions.set(levels.deletions as i64);
         self.sessions.set(levels.sessions as i64);
+        self.waiters.set(levels.waiters as i64);
         self.operators.set(levels.operators as i64);
         for (state, count) in &levels.chunkservers {
             self.chunkservers.get_or_create(&State { state }).set(*count as i64);

@@ -4,12 +4,15 @@
 //! at the same time get different epochs. The lease only decides which gateway may try. Renewals are not logged. Must never know: generated
 //! types.
 
+mod takeover;
+
 use crate::allocation::Allocator;
 use crate::command::{Answer, Command};
 use crate::context::{Context, unix_ms};
 use crate::recovery::{self, sessions as restored};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::state::record::{Gateway, Volume};
+use crate::state::MetaState;
+use crate::state::record::{Gateway, Segment, Volume};
 use crate::state::snapshots::Located;
 use crate::volume::{VolumeInfo, no_such_volume};
 use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
@@ -46,7 +49,7 @@ pub struct Opened {
     /// The previous session was closed, or there was none: no other gateway can still write.
     pub given_back: bool,
     /// All allocated segments.
-    pub segments: Vec<(SegmentIndex, Vec<CopysetId>)>,
+    pub segments: Vec<(SegmentIndex, Segment)>,
 }
 
 /// The result of a renewal for one session.
@@ -71,7 +74,7 @@ impl Sessions {
     /// until another session was opened has no effect.
     ///
     /// # Errors
-    /// `Precondition` while another gateway's lease is valid, unless `force`; `Fenced` if another gateway had a session since the resumed
+    /// `Precondition` while another gateway's lease is valid or one waits, unless `force`; `Fenced` if another gateway had a session since the resumed
     /// one, or if `newest` is not the newest; `Replaced` if the name belongs to another volume than `known`; `NotFound`; `Invalid` for a
     /// bad gateway id.
     pub async fn open(
@@ -83,32 +86,63 @@ impl Sessions {
         known: Option<VolumeId>,
         newest: Option<Epoch>,
     ) -> Result<Opened, Refusal> {
+        self.begin(name, gateway, known, resumes.is_some(), |state, volume| {
+            may_resume(volume, on_record(state, volume, resumes))?;
+            follows(volume, on_record(state, volume, newest))?;
+            self.may_open(volume, gateway, force)?;
+            match force || resumes.is_some() || volume.was_last_with(gateway) {
+                true => Ok(()),
+                false => self.require_no_other_waiter(volume, gateway),
+            }
+        })
+        .await
+    }
+
+    /// The row of a volume that `check` has accepted. After a restore, its segments are counted first.
+    async fn checked(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        known: Option<VolumeId>,
+        check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
+    ) -> Result<Volume, Refusal> {
         check_gateway(gateway)?;
         self.context.may_decide().await?;
         self.context.ledger.peek(|state| restored::may_open(state, name, known))?;
         for _ in 0..OPEN_ROUNDS {
-            let volume = self.context.ledger.read(|state| state.volume_named(name).cloned()).await?;
-            let volume = volume.ok_or_else(|| no_such_volume(name))?;
-            is_known(&volume, known)?;
-            let (is_old, is_unheard) = self
-                .context
-                .ledger
-                .peek(|state| (state.predates_restore(&volume), restored::is_unheard(state, &volume)));
-            // A restored row lacks the newest session if that never reached a copyset.
-            let is_on_record = |epoch: &Epoch| !is_old || *epoch <= volume.epoch;
-            may_resume(&volume, resumes.filter(is_on_record))?;
-            follows(&volume, newest.filter(is_on_record))?;
-            self.may_open(&volume, gateway, force)?;
-            let has_counted = |state: &_| self.context.recovery.has_counted(state, volume.id, Instant::now());
-            if is_unheard && !self.context.ledger.peek(has_counted) {
-                recovery::recount(&self.context, volume.id).await?;
-                continue;
+            let read = self.context.ledger.read(|state| {
+                let volume = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
+                is_known(volume, known)?;
+                check(state, volume)?;
+                let is_counted = !restored::is_unheard(state, volume)
+                    || self.context.recovery.has_counted(state, volume.id, Instant::now());
+                Ok::<_, Refusal>((volume.clone(), is_counted))
+            });
+            match read.await?? {
+                (volume, true) => return Ok(volume),
+                (volume, false) => recovery::recount(&self.context, volume.id).await?,
             }
+        }
+        Err(Refusal::unavailable(format!("the volume's chunks are being counted, try again: name={name}")))
+    }
+
+    /// Logs the next session of a volume that `check` accepts. With `resumes` it continues the run, whichever gateway opens it.
+    async fn begin(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        known: Option<VolumeId>,
+        resumes: bool,
+        check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
+    ) -> Result<Opened, Refusal> {
+        for _ in 0..OPEN_ROUNDS {
+            let volume = self.checked(name, gateway, known, &check).await?;
+            let is_old = self.context.ledger.peek(|state| state.predates_restore(&volume));
             let command = Command::OpenSession {
                 volume: volume.id,
                 epoch: volume.epoch,
                 gateway: gateway.clone(),
-                resumes: resumes.is_some(),
+                resumes,
                 now_ms: unix_ms(),
             };
             match self.context.ledger.propose(command).await {
@@ -152,20 +186,34 @@ impl Sessions {
 
     async fn opened(&self, id: VolumeId, epoch: Epoch, given_back: bool) -> Result<Opened, Refusal> {
         self.context.leases().grant(id, epoch, Instant::now());
-        let rows = self.context.ledger.read(|state| {
-            let volume = state.volume(id)?;
-            let info = VolumeInfo { lease_left: self.context.config.lease, ..VolumeInfo::of(state, volume) };
-            let layers = state.layers(volume).map(|layer| state.locate(layer)).collect();
-            Some((info, layers, state.segments(id).map(|(index, of)| (index, of.to_vec())).collect()))
-        });
         // Read after the open: segments that are allocated later need this epoch, so the list is complete.
-        let (info, layers, segments) = rows
-            .await?
-            .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))?;
-        let volume = &info.volume;
+        let opened = self.describe(id, epoch, None).await?;
+        let volume = &opened.info.volume;
         tracing::info!(volume = %volume.name, %epoch, gateway = volume.session.as_ref().map(|s| s.gateway.id.as_str()), "session opened");
-        let run_since = volume.run_since();
-        Ok(Opened { info, layers, epoch, lease: self.context.config.lease, run_since, given_back, segments })
+        Ok(Opened { given_back, ..opened })
+    }
+
+    /// A volume as it is now. Segments and layers are left out if it has as many segments as the caller knows.
+    async fn describe(
+        &self,
+        id: VolumeId,
+        epoch: Epoch,
+        segments_known: Option<u32>,
+    ) -> Result<Opened, Refusal> {
+        let lease = self.context.config.lease;
+        let read = self.context.ledger.read(|state| {
+            let volume = state.volume(id)?;
+            let info = VolumeInfo { lease_left: lease, ..VolumeInfo::of(state, volume) };
+            let (mut layers, mut segments) = (Vec::new(), Vec::new());
+            if segments_known != Some(info.segments) {
+                layers.extend(state.layers(volume).map(|layer| state.locate(layer)));
+                segments.extend(state.segments(id).map(|(index, of)| (index, of.clone())));
+            }
+            // Another run may have begun since `epoch`. The gateway learns of that with its next call.
+            let run_since = volume.run_since().min(epoch);
+            Some(Opened { info, layers, epoch, lease, run_since, given_back: false, segments })
+        });
+        read.await?.ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
     }
 
     /// Renews the leases of a gateway's sessions.
@@ -279,6 +327,11 @@ fn is_known(volume: &Volume, known: Option<VolumeId>) -> Result<(), Refusal> {
         ))),
         _ => Ok(()),
     }
+}
+
+/// The epoch, if the row can judge it. A restored row lacks the newest session if that never reached a copyset.
+fn on_record(state: &MetaState, volume: &Volume, epoch: Option<Epoch>) -> Option<Epoch> {
+    epoch.filter(|epoch| !state.predates_restore(volume) || *epoch <= volume.epoch)
 }
 
 /// Refuses if another gateway had a session since the resumed one (`no_late_duplicate`): its writes are newer than the requests that would

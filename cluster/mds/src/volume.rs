@@ -37,6 +37,8 @@ pub struct VolumeInfo {
     pub segments: u32,
     /// Rest of its session's lease.
     pub lease_left: Duration,
+    /// The id of a gateway that waits for it.
+    pub waiter: Option<String>,
     /// Bytes in one replica, as last reported.
     pub bytes_stored: u64,
     /// Its listed snapshots.
@@ -56,6 +58,7 @@ impl VolumeInfo {
             volume: volume.clone(),
             segments: state.segment_count(volume.id),
             lease_left: Duration::ZERO,
+            waiter: None,
             bytes_stored: 0,
             snapshots: state.listed_of(volume.id).count() as u32,
             parent: state.parent(volume),
@@ -240,7 +243,9 @@ impl Volumes {
         let now = Instant::now();
         let leases = self.context.leases();
         let topology = self.context.topology();
+        let waiters = self.context.waiters();
         let complete = |info: VolumeInfo| VolumeInfo {
+            waiter: waiters.of(&info.volume, now).next().map(|gateway| gateway.id.clone()),
             lease_left: leases.left(info.volume.id, info.volume.epoch, now),
             bytes_stored: topology.bytes_of_volume(info.volume.id),
             ..info
@@ -299,9 +304,17 @@ pub fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses while a session is open. Guests may still use a session whose lease has expired, because only the connection between its gateway
+/// Refuses while a session is open or a gateway waits.
+///
+/// Guests may still use a session whose lease has expired, because only the connection between its gateway
 /// and the metadata server may have failed. Only an operator can know that the host is gone for good, and uses `force` then.
 pub(crate) fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
+    if let Some(gateway) = &info.waiter {
+        return Err(Refusal::in_use(format!(
+            "volume is in use by the destination of a migration, end its export there first: name={} gateway={gateway}",
+            info.volume.name
+        )));
+    }
     let Some(session) = &info.volume.session else { return Ok(()) };
     let (name, gateway, left) = (&info.volume.name, &session.gateway.id, info.lease_left.as_millis());
     match (info.lease_left.is_zero(), force) {

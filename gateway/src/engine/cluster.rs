@@ -8,8 +8,9 @@ mod fencing;
 mod lease;
 mod snapshot;
 mod succession;
+mod waiting;
 
-use super::{Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Wanted};
+use super::{Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted};
 use crate::config::Config;
 use crate::fanout::{self, Chunks};
 use crate::split::Span;
@@ -72,6 +73,31 @@ impl Cluster {
         let known = wanted.known.map(volume_of).transpose()?;
         let Wanted { force, resumes, .. } = wanted;
         let options = OpenOptions { force, resumes, known, newest: None };
+        match wanted.turn {
+            Turn::Alone => self.open_alone(name, options).await,
+            Turn::Wait => {
+                let waiter = self.client.wait_for(name, &self.gateway, options).await.map_err(refused)?;
+                waiting::engine(waiter, resumes)
+            }
+            Turn::Take => self.take_over(name, options).await,
+        }
+    }
+
+    async fn take_over(&self, name: &VolumeName, options: OpenOptions) -> Result<Arc<dyn Engine>, OpenError> {
+        let opened = self.client.take_over(name, &self.gateway, options).await.map_err(refused)?;
+        let session = self.session(name, &opened)?;
+        if !opened.given_back {
+            fencing::fence_off_source(&session).await?;
+        }
+        Ok(self.engine(session, !opened.given_back))
+    }
+
+    async fn open_alone(
+        &self,
+        name: &VolumeName,
+        options: OpenOptions,
+    ) -> Result<Arc<dyn Engine>, OpenError> {
+        let OpenOptions { force, resumes, .. } = options;
         let opened = self.client.open_session(name, &self.gateway, options).await.map_err(refused)?;
         let session = self.session(name, &opened)?;
         let is_alone =
@@ -132,8 +158,7 @@ impl Cluster {
 
     /// Wraps a newly opened session, and renews its lease until it is dropped.
     fn session(&self, name: &VolumeName, opened: &OpenedSession) -> Result<Arc<ClusterSession>, OpenError> {
-        let identity = Identity::new(0, opened.volume.get())
-            .ok_or_else(|| OpenError::Internal(format!("volume without an id: volume={name}")))?;
+        let identity = identity_of(opened)?;
         let session = ClusterSession::new(name.clone(), self.client.clone(), &self.gateway, opened, identity);
         let session = Arc::new(session);
         self.leases.add(&session, opened.lease);
@@ -147,6 +172,25 @@ impl Cluster {
     pub(crate) fn stop(&self) {
         self.leases.stop();
     }
+}
+
+const fn traits_of(opened: &OpenedSession, identity: Identity) -> EngineTraits {
+    EngineTraits {
+        volatile_cache: false,
+        read_only: false,
+        fast_zero: true,
+        rotational: false,
+        discard_bytes: CHUNK_PART_BYTES,
+        identity,
+        epoch: opened.epoch,
+        run_since: opened.run_since,
+        on_unavailable: opened.on_unavailable,
+    }
+}
+
+fn identity_of(opened: &OpenedSession) -> Result<Identity, OpenError> {
+    Identity::new(0, opened.volume.get())
+        .ok_or_else(|| OpenError::Internal(format!("volume without an id: volume={}", opened.name)))
 }
 
 fn volume_of(identity: Identity) -> Result<VolumeId, OpenError> {
@@ -217,17 +261,7 @@ impl ClusterSession {
         opened: &OpenedSession,
         identity: Identity,
     ) -> Self {
-        let traits = EngineTraits {
-            volatile_cache: false,
-            read_only: false,
-            fast_zero: true,
-            rotational: false,
-            discard_bytes: CHUNK_PART_BYTES,
-            identity,
-            epoch: opened.epoch,
-            run_since: opened.run_since,
-            on_unavailable: opened.on_unavailable,
-        };
+        let traits = traits_of(opened, identity);
         let size = opened.geometry.size;
         Self {
             called: Mutex::new(Called { name: name.as_str().to_owned(), renewal: 0 }),
@@ -314,6 +348,14 @@ impl ClusterSession {
         }
         warn!(volume = %self.name, epoch = %self.epoch(), "session is lost: another gateway has opened the volume, or it was deleted");
         self.lose();
+    }
+
+    /// Handles the report that the destination of a migration has the volume. During an upgrade, the next process finds that out.
+    fn taken_over(&self) {
+        if !self.succession.has_heir() {
+            info!(volume = %self.name, epoch = %self.epoch(), "volume was taken over by the destination of a migration");
+            self.lose();
+        }
     }
 
     /// Marks the session as lost to a newer one: every later request fails.

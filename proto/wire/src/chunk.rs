@@ -3,7 +3,7 @@
 //!
 //! Request, 64 bytes little-endian: version u8 | op u8 | flags u16 | copyset u32 | volume u64 | chunk index u32 |
 //! offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64. Flags: 1 snapshot, 2 layered. Version 1 has zeros for
-//! flags and era.
+//! flags and era. From level 3 on, a read or a status with epoch 0 belongs to no session: it sees the present data and logs nothing.
 //! Reply, 8 bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none).
 //! Extent, 8 bytes: length u32 | flags u32 (1: hole, 2: zero).
 

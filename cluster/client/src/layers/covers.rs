@@ -6,6 +6,7 @@
 //!   stays while a request holds it.
 //! - Those of a newer session begin [`TRUST`] after all copysets refuse this one. The clone's entries count only for that long after the
 //!   start of a request that was not refused (`one_writer`). The next process of an upgrade serves only after this session has ended.
+//!   The destination of a migration does not wait, because the guest of this session has stopped by then.
 
 use spline_types::{ChunkId, ChunkRange, Cover};
 use std::collections::HashMap;
@@ -13,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the module. A takeover waits so long, and a busy reader pays a second round trip so often.
+/// See the module. A forced open waits so long, and a busy reader pays a second round trip so often.
 pub(crate) const TRUST: Duration = Duration::from_millis(250);
 /// Most entries of a session, apart from those in use: 10 MB for 256 GiB of chunks.
 const ENTRIES_MAX: usize = 16_384;

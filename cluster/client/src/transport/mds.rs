@@ -6,6 +6,7 @@ mod eras;
 mod home;
 mod place;
 mod seen;
+mod takeover;
 
 use crate::client::ClientConfig;
 use crate::layers::Layer;
@@ -88,9 +89,22 @@ impl Mds {
         gateway: &str,
         options: OpenOptions,
     ) -> Result<OpenedSession, MetaError> {
+        let request = self.opening(volume, gateway, options);
+        let told = (request.history, request.revision);
+        // If the first answer is lost, a second call finds another session than `newest`, and would be refused as fenced.
+        let repeat = if options.newest.is_some() { Repeat::Never } else { Repeat::Harmless };
+        let (from, reply) = self
+            .ask_as(repeat, "open", request, |channel, request| async move {
+                sessions(channel).open(request).await
+            })
+            .await?;
+        self.accept(&from, told, reply, opened)
+    }
+
+    fn opening(&self, volume: &VolumeName, gateway: &str, options: OpenOptions) -> pb::OpenSessionRequest {
         let OpenOptions { force, resumes, known, newest } = options;
         let (history, revision) = self.seen.newest(self.home.id().as_ref());
-        let request = pb::OpenSessionRequest {
+        pb::OpenSessionRequest {
             volume: volume.as_str().into(),
             gateway: gateway.into(),
             force,
@@ -101,17 +115,20 @@ impl Mds {
             newest_level: Level::newest().get(),
             history,
             revision,
-        };
-        // If the first answer is lost, a second call finds another session than `newest`, and would be refused as fenced.
-        let repeat = if newest.is_some() { Repeat::Never } else { Repeat::Harmless };
-        let (from, reply) = self
-            .ask_as(repeat, "open", request, |channel, request| async move {
-                sessions(channel).open(request).await
-            })
-            .await?;
-        self.judge(&from, (history, revision), (reply.history, reply.revision))?;
+        }
+    }
+
+    /// Checks and translates the description of a volume. From then on this client belongs to its cluster.
+    fn accept(
+        &self,
+        from: &Source,
+        told: Revision,
+        reply: pb::OpenSessionReply,
+        translate: fn(pb::OpenSessionReply) -> Result<OpenedSession, String>,
+    ) -> Result<OpenedSession, MetaError> {
+        self.judge(from, told, (reply.history, reply.revision))?;
         let opened =
-            opened(reply).map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
+            translate(reply).map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
         self.home.settle(from.cluster.as_ref()).map_err(|other| self.home.refusal(&from.address, other))?;
         Ok(opened)
     }
@@ -140,6 +157,7 @@ impl Mds {
             volume: VolumeId::new(session.volume_id),
             epoch: Epoch::new(session.epoch),
             state: match session.lost {
+                true if session.taken_over => SessionState::TakenOver,
                 true => SessionState::Lost,
                 false => SessionState::Alive {
                     size: session.size_bytes,
@@ -328,8 +346,6 @@ async fn resolve(address: &str) -> Option<SocketAddr> {
 }
 
 fn opened(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
-    let volume = reply.volume.ok_or("no volume in the answer")?;
-    let (block_size, on_unavailable) = (block_size(volume.block_size)?, policy(&volume.on_unavailable)?);
     // A server that does not support runs could not have checked a resume either.
     if reply.run_since == 0 || reply.run_since > reply.epoch {
         return Err(format!(
@@ -337,6 +353,12 @@ fn opened(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
             reply.run_since, reply.epoch
         ));
     }
+    described(reply)
+}
+
+fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
+    let volume = reply.volume.ok_or("no volume in the answer")?;
+    let (block_size, on_unavailable) = (block_size(volume.block_size)?, policy(&volume.on_unavailable)?);
     let segments: Result<HashMap<_, _>, String> = reply.segments.into_iter().map(segment).collect();
     Ok(OpenedSession {
         volume: VolumeId::new(volume.id),

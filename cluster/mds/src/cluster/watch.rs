@@ -81,6 +81,7 @@ impl Cluster {
             return;
         }
         let sessions = self.context.leases().alive(now);
+        let waiters = self.context.waiters().prune(now);
         let transfers = self.transfers_in_flight().len();
         let (levels, changes) = self.context.ledger.peek(|state| {
             let topology = self.context.topology();
@@ -97,6 +98,7 @@ impl Cluster {
                 volumes: state.volume_count(),
                 deletions: state.deletions().count(),
                 sessions,
+                waiters,
                 operators: survey.changing + transfers,
                 chunkservers: [ServerState::Up, ServerState::Down, ServerState::Gone]
                     .map(|wanted| (wanted.name(), servers_in(wanted)))

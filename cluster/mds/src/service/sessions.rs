@@ -3,10 +3,12 @@
 use super::volumes::volume;
 use super::{Service, millis, name};
 use crate::ledger::Revision;
-use crate::session::Renewed;
+use crate::refusal::Refusal;
+use crate::session::{Opened, Renewed};
 use crate::state::record::Gateway;
+use crate::term::Term;
 use spline_rpc::mds as pb;
-use spline_types::{CopysetId, Epoch, Level, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Epoch, Level, SegmentIndex, VolumeId, VolumeName};
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -18,27 +20,54 @@ impl pb::sessions_server::Sessions for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("sessions.open", async {
-            term.context.seen(Revision { history: asked.history, index: asked.revision })?;
-            let (resumes, known) = (asked.resumed_epoch.map(Epoch::new), asked.known_id.map(VolumeId::new));
-            let volume_name = name(&asked.volume)?;
-            let newest = asked.newest_epoch.map(Epoch::new);
-            let level = Level::new(asked.newest_level);
-            let gateway = Gateway { id: asked.gateway, place: asked.place, level };
-            let opened =
-                term.sessions.open(&volume_name, &gateway, asked.force, resumes, known, newest).await?;
-            let now = term.context.ledger.revision();
-            Ok(pb::OpenSessionReply {
-                volume: Some(volume(&opened.info)),
-                epoch: opened.epoch.get(),
-                lease_ms: millis(opened.lease),
-                segments: opened.segments.iter().map(|(index, copysets)| segment(*index, copysets)).collect(),
-                run_since: opened.run_since.get(),
-                given_back: opened.given_back,
-                history: now.history,
-                revision: now.index,
-                era: opened.info.volume.lineage.era.get(),
-                layers: opened.layers.iter().map(super::eras::layer).collect(),
-            })
+            let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
+            let Opener { name, gateway, resumes, known } = Opener::of(&term, asked)?;
+            let opened = term.sessions.open(&name, &gateway, force, resumes, known, newest).await?;
+            Ok(reply(&term, &opened, Level::FIRST))
+        })
+        .await
+    }
+
+    async fn wait(
+        &self,
+        request: Request<pb::WaitForVolumeRequest>,
+    ) -> Result<Response<pb::OpenSessionReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("sessions.wait", async {
+            let Opener { name, gateway, resumes, known } = Opener::of(&term, asked.open.unwrap_or_default())?;
+            let opened = term
+                .sessions
+                .wait(&name, &gateway, resumes, known, asked.waiter, asked.segments_known)
+                .await?;
+            Ok(reply(&term, &opened, Level::SNAPSHOTS))
+        })
+        .await
+    }
+
+    async fn stop_waiting(
+        &self,
+        request: Request<pb::StopWaitingRequest>,
+    ) -> Result<Response<pb::StopWaitingReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("sessions.stop_waiting", async {
+            term.context.waiters().release(VolumeId::new(asked.volume_id), asked.waiter);
+            Ok(pb::StopWaitingReply {})
+        })
+        .await
+    }
+
+    async fn take_over(
+        &self,
+        request: Request<pb::OpenSessionRequest>,
+    ) -> Result<Response<pb::OpenSessionReply>, Status> {
+        let asked = request.into_inner();
+        let term = self.term().await?;
+        self.serve("sessions.take_over", async {
+            let Opener { name, gateway, resumes, known } = Opener::of(&term, asked)?;
+            let opened = term.sessions.take_over(&name, &gateway, resumes, known).await?;
+            Ok(reply(&term, &opened, Level::SNAPSHOTS))
         })
         .await
     }
@@ -65,7 +94,10 @@ impl pb::sessions_server::Sessions for Service {
                         let (name, limits) = (name.as_str().to_owned(), limits.to_string());
                         Some(pb::RenewedSession { size_bytes, name, limits, ..of })
                     }
-                    Renewed::Lost => Some(pb::RenewedSession { lost: true, ..of }),
+                    Renewed::Lost => {
+                        let taken_over = term.context.waiters().was_taken_over(*id, *epoch);
+                        Some(pb::RenewedSession { lost: true, taken_over, ..of })
+                    }
                     Renewed::Unknown => None,
                 }
             });
@@ -109,4 +141,41 @@ impl pb::sessions_server::Sessions for Service {
 
 pub(super) fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
     pb::Segment { index: index.get(), copysets: copysets.iter().map(|copyset| copyset.get()).collect() }
+}
+
+/// Who asks for which volume.
+struct Opener {
+    name: VolumeName,
+    gateway: Gateway,
+    resumes: Option<Epoch>,
+    known: Option<VolumeId>,
+}
+
+impl Opener {
+    fn of(term: &Term, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
+        term.context.seen(Revision { history: asked.history, index: asked.revision })?;
+        Ok(Self {
+            name: name(&asked.volume)?,
+            gateway: Gateway { id: asked.gateway, place: asked.place, level: Level::new(asked.newest_level) },
+            resumes: asked.resumed_epoch.map(Epoch::new),
+            known: asked.known_id.map(VolumeId::new),
+        })
+    }
+}
+
+/// The segments have the form of `level`: the first one names the copyset of every chunk.
+fn reply(term: &Term, opened: &Opened, level: Level) -> pb::OpenSessionReply {
+    let now = term.context.ledger.revision();
+    pb::OpenSessionReply {
+        volume: Some(volume(&opened.info)),
+        epoch: opened.epoch.get(),
+        lease_ms: millis(opened.lease),
+        segments: opened.segments.iter().map(|(index, of)| segment(*index, &of.written(level))).collect(),
+        run_since: opened.run_since.get(),
+        given_back: opened.given_back,
+        history: now.history,
+        revision: now.index,
+        era: opened.info.volume.lineage.era.get(),
+        layers: opened.layers.iter().map(super::eras::layer).collect(),
+    }
 }

@@ -107,6 +107,11 @@ impl Volume {
     pub fn run_since(&self) -> Epoch {
         self.run.as_ref().map_or(self.epoch, |run| run.since)
     }
+
+    /// Whether the newest session, open or closed, is that of this gateway.
+    pub fn was_last_with(&self, gateway: &Gateway) -> bool {
+        self.run.as_ref().is_some_and(|run| run.gateway.is(gateway))
+    }
 }
 
 /// The identity of a gateway.

@@ -53,6 +53,14 @@ pub(super) async fn fence_off_older(session: &ClusterSession, force: bool) -> Re
     }
 }
 
+/// Shuts the source of a migration out.
+///
+/// # Errors
+/// As [`fence_off_older`].
+pub(super) async fn fence_off_source(session: &ClusterSession) -> Result<(), OpenError> {
+    session.client.fence_off_source(LIMIT).await.map_err(|why| refused(session, why))
+}
+
 fn refused(session: &ClusterSession, why: NotFenced) -> OpenError {
     match why {
         NotFenced::Lost => OpenError::Held(format!(

@@ -129,7 +129,7 @@ impl Leases {
 }
 
 /// Time between the renewals of a lease.
-fn period(lease: Duration) -> Duration {
+pub(super) fn period(lease: Duration) -> Duration {
     (lease / RENEWALS_PER_LEASE).clamp(PERIOD_MIN, PERIOD_MAX)
 }
 
@@ -146,6 +146,7 @@ fn apply(held: &[Arc<ClusterSession>], renewal: &Renewal, number: u64) {
                 session.described(name, *limits, number);
             }
             SessionState::Lost => session.outlived(),
+            SessionState::TakenOver => session.taken_over(),
         }
     }
 }

@@ -142,6 +142,27 @@ impl pb::sessions_server::Sessions for Server {
         Err(refused)
     }
 
+    async fn wait(
+        &self,
+        _: Request<pb::WaitForVolumeRequest>,
+    ) -> Result<Response<pb::OpenSessionReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn stop_waiting(
+        &self,
+        _: Request<pb::StopWaitingRequest>,
+    ) -> Result<Response<pb::StopWaitingReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn take_over(
+        &self,
+        _: Request<pb::OpenSessionRequest>,
+    ) -> Result<Response<pb::OpenSessionReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn allocate_segment(
         &self,
         _: Request<pb::AllocateSegmentRequest>,

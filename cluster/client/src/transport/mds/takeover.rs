@@ -1,0 +1,61 @@
+//! The calls of a migration's destination. Part of the metadata client.
+
+use super::{Mds, described, opened, sessions};
+use crate::meta::{MetaError, OpenOptions, OpenedSession};
+use spline_rpc::mds as pb;
+use spline_types::limits::SEGMENT_CHUNKS;
+use spline_types::{Fault, VolumeId, VolumeName};
+
+impl Mds {
+    /// The answer has neither segments nor layers if the volume has `segments_known` segments.
+    pub(crate) async fn wait(
+        &self,
+        volume: &VolumeName,
+        gateway: &str,
+        options: OpenOptions,
+        waiter: u64,
+        segments_known: Option<u32>,
+    ) -> Result<OpenedSession, MetaError> {
+        let open = self.opening(volume, gateway, options);
+        let told = (open.history, open.revision);
+        let request = pb::WaitForVolumeRequest { open: Some(open), waiter, segments_known };
+        let send = |channel, request| async move { sessions(channel).wait(request).await };
+        let (from, reply) = self.ask("wait", request, send).await.map_err(explained)?;
+        self.accept(&from, told, unfolded(reply), described)
+    }
+
+    pub(crate) async fn stop_waiting(&self, volume: VolumeId, waiter: u64) -> Result<(), MetaError> {
+        let request = pb::StopWaitingRequest { volume_id: volume.get(), waiter };
+        let send = |channel, request| async move { sessions(channel).stop_waiting(request).await };
+        self.ask("stop_waiting", request, send).await.map(drop)
+    }
+
+    pub(crate) async fn take_over(
+        &self,
+        volume: &VolumeName,
+        gateway: &str,
+        options: OpenOptions,
+    ) -> Result<OpenedSession, MetaError> {
+        let request = self.opening(volume, gateway, options);
+        let told = (request.history, request.revision);
+        let send = |channel, request| async move { sessions(channel).take_over(request).await };
+        let (from, reply) = self.ask("take_over", request, send).await.map_err(explained)?;
+        self.accept(&from, told, unfolded(reply), opened)
+    }
+}
+
+/// Repeats the copysets of each segment until every chunk has one.
+fn unfolded(mut reply: pb::OpenSessionReply) -> pb::OpenSessionReply {
+    for pb::Segment { copysets, .. } in &mut reply.segments {
+        *copysets = copysets.iter().copied().cycle().take(SEGMENT_CHUNKS as usize).collect();
+    }
+    reply
+}
+
+/// An older build does not know these calls, and says no more than that.
+fn explained(mut error: MetaError) -> MetaError {
+    if let MetaError::Refused { fault: Fault::Unsupported, message, .. } = &mut error {
+        *message = "a migration needs a newer metadata server: upgrade all servers, then run `spline cluster upgrade`".into();
+    }
+    error
+}
