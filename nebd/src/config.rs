@@ -337,6 +337,12 @@ impl ExportConfig {
                 "migrate is for the only writer of a guest's disk, and can not be combined with {key}; leave one of them out"
             );
         }
+        let has_both =
+            self.vhost_socket.is_some() && (self.listen_unix.is_some() || self.listen_tcp.is_some());
+        ensure!(
+            !(self.migrate && has_both),
+            "with migrate a volume is served in one way only; leave out vhost_socket, or listen_unix and listen_tcp"
+        );
         Ok(Checked {
             gateway_socket: process.gateway_socket.clone(),
             runtime_dir: process.runtime_dir.clone(),

@@ -9,8 +9,10 @@ use crate::device::attachment::Attachment;
 use crate::lent::uring::Ring;
 use crate::listener::Listener;
 use crate::status_file::{Kind, StatusFile};
+use crate::takeover::Takeover;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Sockets and status files of one export, bound and locked but not open yet.
 #[derive(Debug)]
@@ -30,6 +32,8 @@ pub struct NbdDoors {
     pub attachment: Option<Attachment>,
     /// Empty until it is published.
     pub status: StatusFile,
+    /// For the destination of a migration.
+    pub takeover: Option<Arc<Takeover>>,
     /// `None` where io_uring is not available.
     pub ring: Option<Ring>,
 }
@@ -41,6 +45,8 @@ pub struct VhostDoors {
     pub listener: Listener,
     /// Empty until it is published.
     pub status: StatusFile,
+    /// For the destination of a migration.
+    pub takeover: Option<Arc<Takeover>>,
     /// One for each thread, or none where io_uring is not available.
     pub rings: Vec<Ring>,
 }
@@ -68,7 +74,8 @@ impl Doors {
                     }
                     None => None,
                 };
-                Some(NbdDoors { listeners, attachment, status, ring: rings(1).pop() })
+                let takeover = takeover(export, &status)?;
+                Some(NbdDoors { listeners, attachment, status, takeover, ring: rings(1).pop() })
             }
             _ => None,
         };
@@ -76,7 +83,8 @@ impl Doors {
             (Some(vhost), Some(status)) => {
                 let listener = Listener::unix(&vhost.socket)?;
                 let rings = rings(vhost.threads.into());
-                Some(VhostDoors { listener, status, rings })
+                let takeover = takeover(export, &status)?;
+                Some(VhostDoors { listener, status, takeover, rings })
             }
             _ => None,
         };
@@ -100,8 +108,21 @@ impl Doors {
             .vhost
             .iter()
             .flat_map(|vhost| vhost.listener.path().into_iter().chain([vhost.status.location()]));
-        nbd.chain(vhost)
+        let takeovers =
+            self.nbd.iter().map(|nbd| &nbd.takeover).chain(self.vhost.iter().map(|vhost| &vhost.takeover));
+        nbd.chain(vhost).chain(takeovers.flatten().map(|takeover| takeover.location()))
     }
+}
+
+/// The right to take the volume over, if the export has it.
+fn takeover(export: &Checked, status: &StatusFile) -> anyhow::Result<Option<Arc<Takeover>>> {
+    let path = Takeover::path(status.location());
+    if export.migrate {
+        return Ok(Some(Arc::new(Takeover::open(&path)?)));
+    }
+    // This export replaces any that was killed, whose record would only hinder the next migration. Usually there is none.
+    let _ = std::fs::remove_file(path);
+    Ok(None)
 }
 
 /// As many rings as asked for. None if the kernel does not have io_uring or forbids it.

@@ -6,10 +6,14 @@
 //! `replay_before_new`: requests are sent in the order in which they were admitted, and a lost link makes all sent requests unsent again.
 //! `bounded`: [`Limits`].
 
+pub mod unflushed;
+
 use spline_types::limits::VOLUME_INFLIGHT_REQUESTS;
 use spline_types::{BlockOp, BlockRequest, ByteRange, Completion, RequestId};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Instant;
+use unflushed::{Mark, Unflushed};
 
 /// A limit for the table, or for what is on the link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +44,8 @@ pub struct Entry<C> {
     pub context: C,
     /// When the guest made the request.
     pub started: Instant,
+    /// What the request covers, if it is a flush.
+    pub mark: Mark,
     state: State,
 }
 
@@ -88,6 +94,7 @@ pub struct Inflight<C> {
     bytes: u64,
     sent: usize,
     sent_bytes: u64,
+    unflushed: Arc<Unflushed>,
 }
 
 fn data_bytes(op: BlockOp, range: ByteRange) -> u64 {
@@ -97,6 +104,11 @@ fn data_bytes(op: BlockOp, range: ByteRange) -> u64 {
 impl<C> Inflight<C> {
     /// An empty table for at most [`PLACES_MAX`] requests.
     pub fn new(limits: Limits) -> Self {
+        Self::sharing(limits, Arc::default())
+    }
+
+    /// As [`new`](Self::new), for one of several tables of an export.
+    pub fn sharing(limits: Limits, unflushed: Arc<Unflushed>) -> Self {
         Self {
             places: Vec::new(),
             free: Vec::new(),
@@ -108,7 +120,19 @@ impl<C> Inflight<C> {
             bytes: 0,
             sent: 0,
             sent_bytes: 0,
+            unflushed,
         }
+    }
+
+    /// The export's changes that no flush covers.
+    pub fn unflushed(&self) -> &Unflushed {
+        &self.unflushed
+    }
+
+    /// Number of requests that fail if the volume is lost now.
+    pub fn at_stake(&self) -> usize {
+        let all = self.places.iter().flatten();
+        all.filter(|entry| entry.request.op != BlockOp::Flush || !self.unflushed.is_empty()).count()
     }
 
     /// Number of unanswered requests.
@@ -154,7 +178,9 @@ impl<C> Inflight<C> {
         self.admitted += 1;
         let id = RequestId::of_client(client, self.admitted << PLACE_BITS | u64::from(at));
         let request = BlockRequest { id, op, range, fua };
-        self.places[usize::from(at)] = Some(Entry { request, context, started: now, state: State::Waiting });
+        let mark = self.unflushed.mark();
+        self.places[usize::from(at)] =
+            Some(Entry { request, context, started: now, mark, state: State::Waiting });
         self.len += 1;
         self.bytes += data_bytes(op, range);
         if self.order.len() >= 2 * self.places.len().max(16) {
@@ -266,6 +292,7 @@ impl<C> Inflight<C> {
 
     /// Removes and returns all requests, oldest first, because the volume was lost.
     pub fn drain(&mut self) -> Vec<Entry<C>> {
+        self.unflushed.lost();
         self.link_lost();
         let ids: Vec<RequestId> = self.waiting.drain(..).collect();
         ids.into_iter().filter_map(|id| self.remove(id)).collect()

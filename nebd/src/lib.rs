@@ -8,7 +8,7 @@
 //! Modules in the order in which a request meets them: first [`config`], [`doors`] and [`confine`], once. Then [`nbd`] for NBD clients,
 //! or [`vhost`] for a guest's device. Then [`inflight`], and either [`link`], which leads to the gateway, or [`lent`], which leads to the
 //! disk. Answers take the same way back. If the volume is a block device of this host, the NBD client is the kernel ([`device`]). Both
-//! protocols share [`export`], [`listener`], [`socket`], [`poller`], [`metrics`], [`memory`] and [`status_file`].
+//! protocols share [`export`], [`listener`], [`socket`], [`poller`], [`metrics`], [`memory`], [`takeover`] and [`status_file`].
 
 pub mod config;
 pub mod confine;
@@ -25,6 +25,7 @@ pub mod nbd;
 pub mod poller;
 pub mod socket;
 pub mod status_file;
+pub mod takeover;
 pub mod vhost;
 
 pub use config::Config;
@@ -166,7 +167,7 @@ impl Nebd {
             let now = Instant::now();
             let mut hello = export.hello();
             hello.features |= FEATURE_RING;
-            let link = Link::new(export.gateway_socket.clone(), hello, now);
+            let link = Link::new(export.gateway_socket.clone(), hello, now).sharing(doors.takeover.clone());
             let volume = Volume {
                 export: export.shown(),
                 // No limit for data is set here: the budget hands out the memory for it.

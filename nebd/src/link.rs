@@ -16,6 +16,7 @@ use crate::device::Known;
 use crate::inflight::Limits;
 use crate::poller::Poller;
 use crate::socket;
+use crate::takeover::Takeover;
 use rustix::event::epoll::EventFlags;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -29,6 +30,7 @@ use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use thiserror::Error;
 
@@ -149,6 +151,10 @@ pub struct Link {
     shown: Option<Shown>,
     /// The last logged reason for a failed attempt. Each reason is logged once.
     told: Option<String>,
+    /// For the destination of a migration.
+    takeover: Option<Arc<Takeover>>,
+    /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway is not asked all the time.
+    hurried: bool,
 }
 
 impl Link {
@@ -169,8 +175,16 @@ impl Link {
             loan: None,
             shown: None,
             told: None,
+            takeover: None,
+            hurried: false,
             hello,
         }
+    }
+
+    /// Makes this one of the links of an export that may take its volume over.
+    #[must_use]
+    pub fn sharing(self, takeover: Option<Arc<Takeover>>) -> Self {
+        Self { takeover, ..self }
     }
 
     /// Whether the link carries requests.
@@ -269,6 +283,9 @@ impl Link {
         net::connect(&socket, &address).map_err(io::Error::from)?;
         poller.add(socket.as_fd(), token, EventFlags::IN)?;
         socket::widen(socket.as_fd());
+        if let Some(takeover) = &self.takeover {
+            takeover.update(&mut self.hello);
+        }
         let ring = self.say_hello(socket.as_fd())?;
         self.greeting.clear();
         self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring };
@@ -313,6 +330,9 @@ impl Link {
         };
         if self.hello.identity.is_some_and(|known| known != accepted.identity) {
             return Err(LinkError::Mismatch { field: "identity", value: accepted.identity.parts().1 }.into());
+        }
+        if let Some(takeover) = &self.takeover {
+            takeover.welcomed(&accepted)?;
         }
         self.accept(&accepted, now)?;
         Ok(Some(accepted))
@@ -394,6 +414,10 @@ impl Link {
             _ => None,
         };
         let was_up = up_since.is_some();
+        // The gateway ends the links of a waiting export to take the volume over, while the guest's first write waits.
+        let takes_over = was_up
+            && self.hello.features & FEATURE_WAITS != 0
+            && matches!(why, LinkDown::Closed | LinkDown::Io(_));
         self.ring = None;
         self.loan = None;
         self.came.clear();
@@ -406,10 +430,15 @@ impl Link {
                 Some(_) => {
                     tracing::info!(reason = %why, "link to the gateway lost, nebd keeps serving the volume's file");
                 }
+                None if takes_over || matches!(why, LinkDown::Lost | LinkDown::Recalled) => {
+                    tracing::info!(reason = %why, waiting, "link to the gateway has ended");
+                }
                 None => tracing::warn!(reason = %why, waiting, "link to the gateway lost"),
             }
         }
-        if up_since.is_some_and(|since| now >= since + SETTLED) {
+        if up_since.is_some_and(|since| now >= since + SETTLED)
+            || (takes_over && !std::mem::replace(&mut self.hurried, true))
+        {
             self.backoff = BACKOFF_MIN;
             self.state = State::Down { retry_at: now };
         } else if was_up || !matches!(why, LinkDown::Io(_)) || now > self.down_since + RESTART_TIME {
@@ -420,7 +449,7 @@ impl Link {
             self.state = State::Ended;
         }
         if next == Next::Fenced || !was_up {
-            self.tell(why, &next);
+            self.tell(why, &next, waiting);
         }
         next
     }
@@ -432,13 +461,11 @@ impl Link {
             LinkDown::Lost => Next::Fenced,
             LinkDown::Refused(refused) => match refused.refusal {
                 Refusal::Held | Refusal::Replaced if !first => Next::Fenced,
-                Refusal::Held
-                | Refusal::Replaced
-                | Refusal::NotFound
-                | Refusal::Version
-                | Refusal::Internal
-                    if first =>
-                {
+                Refusal::Held | Refusal::Replaced => Next::GiveUp(match &self.takeover {
+                    Some(takeover) => format!("{why}; {}", takeover.remedy()),
+                    None => why.to_string(),
+                }),
+                Refusal::NotFound | Refusal::Version | Refusal::Internal if first => {
                     Next::GiveUp(why.to_string())
                 }
                 _ => Next::Retry,
@@ -449,7 +476,7 @@ impl Link {
     }
 
     /// Logs why the volume is not served, once for each reason.
-    fn tell(&mut self, why: &LinkDown, next: &Next) {
+    fn tell(&mut self, why: &LinkDown, next: &Next, waiting: usize) {
         let reason = why.to_string();
         if self.told.as_ref() == Some(&reason) {
             return;
@@ -464,6 +491,10 @@ impl Link {
                 %reason,
                 "the name now belongs to another volume, so requests fail; rename the volume back and reconnect, or \
                  restart nebd to serve the other volume"
+            ),
+            _ if *next == Next::Fenced && waiting == 0 => tracing::info!(
+                %reason,
+                "another gateway has the volume now; no request has failed, but further reads and writes will"
             ),
             _ if *next == Next::Fenced => tracing::error!(
                 %reason,

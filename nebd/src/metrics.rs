@@ -1,6 +1,7 @@
 //! Metrics of nebd, `spline_nebd_*`. Each thread has its own handles and looks them up only once, so that counting takes no lock and no
 //! look-up on the IO path.
 
+use crate::status_file::Turn;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -10,7 +11,7 @@ use prometheus_client::registry::{Metric, Registry};
 use spline_link::Counts;
 use spline_process::metrics::latency_histogram;
 use spline_types::{BlockOp, Fault};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 /// The labels of one thread's metrics.
@@ -36,6 +37,13 @@ struct FaultLabel {
     fault: &'static str,
 }
 
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct TurnLabel {
+    #[prometheus(flatten)]
+    owner: Owner,
+    turn: &'static str,
+}
+
 type Counters = Family<Owner, Counter>;
 type Gauges = Family<Owner, Gauge>;
 
@@ -46,6 +54,7 @@ pub struct Families {
     bytes: Family<OpLabel, Counter>,
     latency: Family<OpLabel, Histogram>,
     faults: Family<FaultLabel, Counter>,
+    turns: Family<TurnLabel, Gauge>,
     inflight: Gauges,
     replays: Counters,
     link_up: Gauges,
@@ -78,6 +87,12 @@ impl Families {
                 Family::new_with_constructor(latency_histogram as fn() -> Histogram),
             ),
             faults: add(registry, "faults", "Requests answered with an error", Family::default()),
+            turns: add(
+                registry,
+                "turn",
+                "1 for the turn of the export: waiting, serving or lost",
+                Family::default(),
+            ),
             inflight: add(registry, "inflight_requests", "Requests that guests wait for", Family::default()),
             replays: add(
                 registry,
@@ -162,6 +177,8 @@ impl Families {
             ops,
             counts: RefCell::default(),
             faults: self.faults.clone(),
+            turns: self.turns.clone(),
+            turn: Cell::new(None),
             inflight: self.inflight.get_or_create_owned(&owner),
             replays: self.replays.get_or_create_owned(&owner),
             link_up: self.link_up.get_or_create_owned(&owner),
@@ -206,6 +223,9 @@ pub struct Metrics {
     /// For a lent file: what was counted since the last report to the gateway.
     counts: RefCell<Counts>,
     faults: Family<FaultLabel, Counter>,
+    turns: Family<TurnLabel, Gauge>,
+    /// The turn that `turns` shows.
+    turn: Cell<Option<Turn>>,
     /// Unanswered requests.
     pub inflight: Gauge,
     /// Requests sent again after a lost link.
@@ -244,6 +264,17 @@ impl Metrics {
     /// The volume.
     pub fn volume(&self) -> &str {
         &self.owner.volume
+    }
+
+    /// Shows the export's turn.
+    pub fn show(&self, now: Turn) {
+        if self.turn.replace(Some(now)) == Some(now) {
+            return;
+        }
+        for (turn, name) in [(Turn::Waiting, "waiting"), (Turn::Serving, "serving"), (Turn::Lost, "lost")] {
+            let label = TurnLabel { owner: self.owner.clone(), turn: name };
+            self.turns.get_or_create(&label).set((turn == now).into());
+        }
     }
 
     /// Counts an answered request of `length` bytes. Does not log a failure, because the gateway has logged it.

@@ -5,6 +5,7 @@
 //! lives, and removed when it ends. An empty file means that the export is not served yet or no longer. A file without a lock means that
 //! its process died. Must not know: the event loop.
 
+use crate::takeover::Takeover;
 use anyhow::{Context, bail};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ pub enum Kind {
     Device,
 }
 
-/// The state of the volume's clients. All names have the same length, see [`StatusFile::tell`].
+/// The state of the volume's clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
@@ -36,6 +37,31 @@ pub enum State {
     Waiting,
     /// The clients get errors, because another gateway has the volume.
     Failing,
+}
+
+/// Whose turn it is to write the volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Turn {
+    /// The export is the destination of a migration, and has not taken the volume over yet.
+    Waiting,
+    /// The export has the volume.
+    Serving,
+    /// Another gateway has taken it.
+    Lost,
+}
+
+impl Turn {
+    /// The turn of an export.
+    pub fn of(lost: bool, takeover: Option<&Takeover>) -> Self {
+        if lost {
+            Self::Lost
+        } else if takeover.is_some_and(Takeover::waits) {
+            Self::Waiting
+        } else {
+            Self::Serving
+        }
+    }
 }
 
 /// The content of the file.
@@ -65,6 +91,8 @@ pub struct Status {
     pub metrics: Option<SocketAddr>,
     /// The state of its clients.
     pub state: State,
+    /// Whether it has the volume.
+    pub turn: Turn,
     /// Spline's version.
     pub version: String,
 }
@@ -78,6 +106,8 @@ pub struct StatusFile {
     pub metrics: Option<SocketAddr>,
     /// The current content; `None` before the file is written.
     told: Option<Status>,
+    /// The length of the file.
+    bytes: usize,
 }
 
 impl StatusFile {
@@ -125,7 +155,7 @@ impl StatusFile {
         }
         file.set_len(0)?;
         std::fs::rename(&partial, path)?;
-        Ok(Self { path: path.to_owned(), file, metrics: None, told: None })
+        Ok(Self { path: path.to_owned(), file, metrics: None, told: None, bytes: 0 })
     }
 
     /// Writes the file. A reader sees all of it or nothing.
@@ -133,7 +163,10 @@ impl StatusFile {
     /// # Errors
     /// Those of the file system.
     pub fn publish(&mut self, status: Status) -> io::Result<()> {
-        let text = serde_json::to_vec_pretty(&status)?;
+        let mut text = serde_json::to_vec_pretty(&status)?;
+        // Spaces cover the end of a longer text.
+        self.bytes = self.bytes.max(text.len());
+        text.resize(self.bytes, b' ');
         self.told = Some(status);
         // This is one call into an empty file, whose length changes only after the bytes are there.
         match self.file.write_at(&text, 0)? {
@@ -142,10 +175,10 @@ impl StatusFile {
         }
     }
 
-    /// Updates the state of the clients, if it has changed. The length of the file stays the same, so a reader always finds it whole.
-    pub fn tell(&mut self, state: State) {
-        if let Some(told) = self.told.take_if(|told| told.state != state)
-            && let Err(error) = self.publish(Status { state, ..told })
+    /// Updates state and turn, if they have changed. The length of the file stays the same, so a reader always finds it whole.
+    pub fn tell(&mut self, state: State, turn: Turn) {
+        if let Some(told) = self.told.take_if(|told| (told.state, told.turn) != (state, turn))
+            && let Err(error) = self.publish(Status { state, turn, ..told })
         {
             tracing::warn!(path = %self.path.display(), %error, "status file could not be updated");
         }
@@ -197,6 +230,7 @@ mod tests {
             read_only: true,
             metrics: Some(([127, 0, 0, 1], 9).into()),
             state: State::Serving,
+            turn: Turn::Waiting,
             version: "0".into(),
         }
     }
@@ -211,9 +245,11 @@ mod tests {
         let read =
             || -> Status { serde_json::from_slice(&std::fs::read(&path).expect("reads")).expect("parses") };
         assert_eq!(read(), status());
-        for state in [State::Waiting, State::Failing, State::Serving] {
-            file.tell(state);
-            assert_eq!(read(), Status { state, ..status() });
+        for (state, turn) in
+            [(State::Waiting, Turn::Waiting), (State::Failing, Turn::Lost), (State::Serving, Turn::Serving)]
+        {
+            file.tell(state, turn);
+            assert_eq!(read(), Status { state, turn, ..status() });
         }
         drop(file);
         assert!(!path.exists());

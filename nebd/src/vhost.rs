@@ -57,6 +57,7 @@ pub(crate) fn spawn(
     let reports = Arc::new(Mailbox::new()?);
     let size = Arc::default();
     let serial = Arc::default();
+    let unflushed = Arc::default();
     let mut mailboxes = Vec::new();
     let mut workers = Vec::new();
     for number in 0..usize::from(device.threads) {
@@ -68,6 +69,8 @@ pub(crate) fn spawn(
             export: export.shown(),
             size: Arc::clone(&size),
             serial: Arc::clone(&serial),
+            takeover: doors.takeover.clone(),
+            unflushed: Arc::clone(&unflushed),
             metrics: families.of(volume, &thread),
             orders: Arc::clone(&orders),
             reports: Arc::clone(&reports),
@@ -100,6 +103,7 @@ fn serve(
     workers: Vec<(String, worker::Worker)>,
     mailboxes: &[Arc<Mailbox<Order>>],
 ) -> anyhow::Result<()> {
+    let takeover = setup.doors.takeover.clone();
     let mut threads = Vec::new();
     let mut started = Ok(());
     for (name, worker) in workers {
@@ -116,5 +120,8 @@ fn serve(
     // `count` waits for every thread.
     let panicked = threads.into_iter().filter_map(|thread| thread.join().err()).count();
     anyhow::ensure!(panicked == 0, "a worker panicked");
+    if let Some(takeover) = takeover.filter(|_| result.is_ok()) {
+        takeover.end();
+    }
     result
 }

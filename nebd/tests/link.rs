@@ -6,6 +6,8 @@ mod cases;
 mod client;
 #[path = "support/gateway.rs"]
 mod gateway;
+#[path = "support/migration.rs"]
+mod migration;
 #[path = "support/operations.rs"]
 mod operations;
 

@@ -124,3 +124,19 @@ fn the_file_is_read_as_documented() {
     assert!(read("[[export]]\nvolume = \"a\"\nlisten_unxi = \"/a\"\n").is_err());
     assert!(read("[[export]]\nforce = true\n").is_err(), "a flag only");
 }
+
+#[test]
+fn only_the_one_writer_of_a_disk_migrates() {
+    let good = || ExportConfig { migrate: true, ..export() };
+    assert!(one(good()).expect("good").migrate);
+    for (key, bad) in [
+        ("force", ExportConfig { force: true, ..good() }),
+        ("shared", ExportConfig { shared: true, ..good() }),
+        ("read_only", ExportConfig { read_only: true, ..good() }),
+        ("vhost_socket", ExportConfig { vhost_socket: Some("/v".into()), ..good() }),
+        ("nbd_device", ExportConfig { nbd_device: "/dev/nbd0".into(), listen_unix: None, ..good() }),
+    ] {
+        let said = format!("{:#}", one(bad).expect_err(key));
+        assert!(said.contains("migrate") && said.contains(key), "{said}");
+    }
+}

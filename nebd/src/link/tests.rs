@@ -77,3 +77,14 @@ fn a_process_that_takes_over_from_another_learns_that_the_volume_is_lost() {
     let mut resumed = Link::new("/nowhere/gateway.sock".into(), hello, now);
     assert_eq!(resumed.fail(&held, 0, now), Next::Fenced);
 }
+
+#[test]
+fn a_takeover_has_no_pause_but_a_gateway_that_drops_waiting_links_gets_one() {
+    let waits = waits(3, |link, now| {
+        let (socket, _) = std::os::unix::net::UnixStream::pair().expect("opens");
+        link.hello.features = FEATURE_WAITS;
+        link.state = State::Up { socket: socket.into(), since: now, leaving: Some(now) };
+        LinkDown::Closed
+    });
+    assert_eq!(waits, [0, 20, 40]);
+}

@@ -73,7 +73,7 @@ pub struct Connection {
     ending: bool,
     /// The client has sent NBD_CMD_DISC.
     said_goodbye: bool,
-    /// The volume was lost while the client used it. The client's view of the volume may be out of date, so every request fails.
+    /// The volume was lost while the client used it. The client's view of the volume may be out of date, so its requests fail.
     fenced: bool,
     /// When the client last sent or read a byte, or a reply was queued for it after it had read all others.
     active: Instant,
@@ -440,8 +440,12 @@ impl Connection {
         let Incoming { ticket, fua, data } = incoming;
         if self.fenced {
             volume.budget.unpark(self.id);
-            volume.metrics.refused(Fault::Fenced);
-            return self.answer(&ticket, Err(Fault::Fenced), volume.now);
+            let result = volume
+                .inflight
+                .unflushed()
+                .fenced(ticket.op)
+                .inspect_err(|fault| volume.metrics.refused(*fault));
+            return self.answer(&ticket, result.map(|()| Answer::Done), volume.now);
         }
         if !volume.budget.may_enter(self.id) || !volume.inflight.has_room(ticket.op, ticket.range) {
             volume.budget.park(self.id);

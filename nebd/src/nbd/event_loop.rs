@@ -23,7 +23,8 @@ use crate::nbd::receive::SCRATCH_BYTES;
 use crate::nbd::volume::{Answer, Origin, Volume, area_for};
 use crate::poller::Poller;
 use crate::socket;
-use crate::status_file::{Kind, State, Status, StatusFile};
+use crate::status_file::{Kind, State, Status, StatusFile, Turn};
+use crate::takeover::Takeover;
 use crate::{STOP_LIMIT, Serving};
 use anyhow::Context;
 use rustix::event::epoll::EventFlags;
@@ -31,6 +32,7 @@ use spline_types::{Fault, Unavailable};
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
@@ -92,6 +94,8 @@ pub struct EventLoop {
     volume: Volume,
     scratch: Vec<u8>,
     serving: Sender<Serving>,
+    /// Dropped before the status file, whose lock protects it.
+    takeover: Option<Arc<Takeover>>,
     status_file: StatusFile,
     /// Clients may connect. Stays set when the loop stops.
     is_open: bool,
@@ -137,6 +141,7 @@ impl EventLoop {
             volume,
             scratch: vec![0; SCRATCH_BYTES],
             serving,
+            takeover: doors.takeover,
             status_file: doors.status,
             is_open: false,
             stopping: None,
@@ -186,6 +191,9 @@ impl EventLoop {
             }
         }
         self.part();
+        if let Some(takeover) = &self.takeover {
+            takeover.end();
+        }
         Ok(())
     }
 
@@ -198,13 +206,16 @@ impl EventLoop {
         if let Some(attachment) = self.attachment.as_mut().filter(|_| !self.waits) {
             attachment.resize(self.volume.export.geometry.size);
         }
-        self.status_file.tell(if self.volume.lost {
+        let state = if self.volume.lost {
             State::Failing
         } else if self.waits {
             State::Waiting
         } else {
             State::Serving
-        });
+        };
+        let turn = Turn::of(self.volume.lost, self.takeover.as_deref());
+        self.volume.metrics.show(turn);
+        self.status_file.tell(state, turn);
     }
 
     fn is_done(&self) -> bool {
@@ -264,6 +275,7 @@ impl EventLoop {
                     }
                     self.carrier = Carrier::new(&mut self.link, &self.poller, BELL, accepted.version)
                         .context("watch the bell of a link")?;
+                    self.tell_state();
                     if !self.is_open && self.stopping.is_none() {
                         self.open_doors()?;
                     }
@@ -325,6 +337,7 @@ impl EventLoop {
             read_only: self.config.read_only,
             metrics: self.status_file.metrics,
             state: State::Serving,
+            turn: Turn::of(self.volume.lost, self.takeover.as_deref()),
             version: spline_process::VERSION.to_owned(),
         };
         self.status_file.publish(status).context("write the status file")?;
@@ -346,7 +359,7 @@ impl EventLoop {
             }
             self.carrier.close(&self.poller);
         }
-        match self.link.fail(why, self.volume.inflight.len(), self.volume.now) {
+        match self.link.fail(why, self.volume.inflight.at_stake(), self.volume.now) {
             Next::Retry => {}
             Next::GiveUp(reason) => anyhow::bail!(reason),
             Next::Fenced => {
@@ -355,13 +368,8 @@ impl EventLoop {
                 self.attachment.iter_mut().for_each(|attachment| attachment.begin(self.volume.now));
                 self.connections.values_mut().for_each(Connection::fence);
                 for entry in self.volume.inflight.drain() {
-                    self.volume.failed(&entry, Fault::Fenced);
-                    answer(
-                        &mut self.connections,
-                        &mut self.volume,
-                        &entry.context.origin,
-                        Err(Fault::Fenced),
-                    );
+                    let result = self.volume.failed(&entry, Fault::Fenced);
+                    answer(&mut self.connections, &mut self.volume, &entry.context.origin, result);
                 }
                 self.tell_state();
             }
@@ -459,8 +467,8 @@ impl EventLoop {
         {
             let fault = Fault::Unavailable(Unavailable::Unreachable);
             while let Some(entry) = self.volume.inflight.expire(down_since, cutoff) {
-                self.volume.failed(&entry, fault);
-                answer(&mut self.connections, &mut self.volume, &entry.context.origin, Err(fault));
+                let result = self.volume.failed(&entry, fault);
+                answer(&mut self.connections, &mut self.volume, &entry.context.origin, result);
             }
         }
         if self.accept_paused.is_some_and(|until| until <= now) {

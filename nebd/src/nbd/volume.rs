@@ -174,7 +174,7 @@ impl Volume {
         completion: Completion,
         found: Vec<Extent>,
     ) -> Result<Option<Ended>, LinkDown> {
-        let Entry { request, context, started, .. } = match self.inflight.complete(id, &completion) {
+        let Entry { request, context, started, mark, .. } = match self.inflight.complete(id, &completion) {
             Outcome::Answer(entry) => entry,
             // Withdrawn: it will be sent again, and the client is not told.
             Outcome::Kept => return Ok(None),
@@ -188,14 +188,25 @@ impl Volume {
             (Completion::Withdrawn, ..) => Err(Fault::Unavailable(Unavailable::Unreachable)),
         };
         let outcome = result.as_ref().map(|_| ()).map_err(|fault| *fault);
+        let outcome =
+            self.inflight.unflushed().ended(&request, mark, self.export.traits.volatile_cache, outcome);
         self.metrics.answered(request.op, request.range.length(), self.now - started, &outcome);
-        Ok(Some((context.origin, result)))
+        Ok(Some((context.origin, outcome.map(|()| result.unwrap_or(Answer::Done)))))
     }
 
-    /// Counts and logs a request that failed without an answer from the gateway.
-    pub fn failed(&self, entry: &Entry<Asked>, fault: Fault) {
+    /// Counts and logs a request that ends without an answer from the gateway. Returns the result for its client.
+    ///
+    /// # Errors
+    /// `fault`, unless only a needless flush was fenced.
+    pub fn failed(&self, entry: &Entry<Asked>, fault: Fault) -> Result<Answer, Fault> {
         let request = &entry.request;
-        self.metrics.answered(request.op, request.range.length(), self.now - entry.started, &Err(fault));
-        self.metrics.log(fault);
+        let result = self.inflight.unflushed().ended(
+            request,
+            entry.mark,
+            self.export.traits.volatile_cache,
+            Err(fault),
+        );
+        self.metrics.answered(request.op, request.range.length(), self.now - entry.started, &result);
+        result.map(|()| Answer::Done).inspect_err(|fault| self.metrics.log(*fault))
     }
 }

@@ -16,6 +16,8 @@ pub enum Asked {
     Guest(GuestRequest),
     /// A request of the worker itself. Its answer proves that everything sent earlier on another link has ended.
     Probe,
+    /// The flush before this queue stops.
+    LastFlush(u16),
 }
 
 /// A guest's request.

@@ -55,6 +55,7 @@ pub const PROTOCOL_CONFIGURE_MEM_SLOTS: u64 = 1 << 15;
 
 /// The protocol features that every front-end is offered.
 pub const PROTOCOL_FEATURES: u64 = PROTOCOL_MQ
+    | PROTOCOL_LOG_SHMFD
     | PROTOCOL_REPLY_ACK
     | PROTOCOL_BACKEND_REQ
     | PROTOCOL_CONFIG
@@ -75,19 +76,10 @@ const _: () =
 /// The config space.
 pub type ConfigSpace = [u8; CONFIG_BYTES];
 
-/// The protocol features that are offered. If the guest may not move to another host (`migrates`), the dirty log is not offered. The
-/// front-end then refuses to migrate.
-pub const fn protocol_features(migrates: bool) -> u64 {
-    PROTOCOL_FEATURES | if migrates { PROTOCOL_LOG_SHMFD } else { 0 }
-}
-
-/// The features that the driver and the front-end may accept. `migrates` is the same as for [`protocol_features`].
-pub fn features(export: &Export, migrates: bool) -> u64 {
-    let mut features = VERSION_1 | FEATURE_INDIRECT | FEATURE_EVENT_INDEX | PROTOCOL;
+/// The features that the driver and the front-end may accept.
+pub fn features(export: &Export) -> u64 {
+    let mut features = VERSION_1 | FEATURE_INDIRECT | FEATURE_EVENT_INDEX | PROTOCOL | LOG_ALL;
     features |= SIZE_MAX | SEG_MAX | BLK_SIZE | TOPOLOGY | MQ;
-    if migrates {
-        features |= LOG_ALL;
-    }
     if export.traits.volatile_cache {
         features |= FLUSH;
     }
@@ -159,17 +151,16 @@ mod tests {
     #[test]
     fn what_is_offered_follows_the_volume() {
         let mut export = export(BlockSize::B4096);
-        assert_eq!(features(&export, false), 0x1_7000_7446);
-        assert_eq!(features(&export, true), 0x1_7400_7446);
+        assert_eq!(features(&export), 0x1_7400_7446);
         assert_eq!(config_space(&export, 1)[44..48], [8, 0, 0, 0], "a block");
         export.traits.discard_bytes = 64 << 10;
         assert_eq!(config_space(&export, 1)[44..48], [128, 0, 0, 0]);
         export.traits.volatile_cache = true;
-        assert_eq!(features(&export, false), 0x1_7000_7646);
+        assert_eq!(features(&export), 0x1_7400_7646);
         assert_eq!(config_space(&export, 1)[32], 1);
         export.read_only = true;
-        assert_eq!(features(&export, false), 0x1_7000_1666);
+        assert_eq!(features(&export), 0x1_7400_1666);
         assert_eq!(config_space(&export, 1)[36..60], [0; 24]);
-        assert_eq!((protocol_features(false), protocol_features(true)), (0xb229, 0xb22b));
+        assert_eq!(PROTOCOL_FEATURES, 0xb22b);
     }
 }

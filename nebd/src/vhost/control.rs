@@ -17,7 +17,7 @@ use crate::export::Export;
 use crate::listener::ACCEPT_PAUSE;
 use crate::metrics::Metrics;
 use crate::poller::Poller;
-use crate::status_file::{Kind, State, Status};
+use crate::status_file::{Kind, State, Status, Turn};
 use crate::vhost::connection::Closed;
 use crate::vhost::device::Shape;
 use crate::vhost::order::{Done, Mailbox, Order, Report};
@@ -216,13 +216,16 @@ impl Control {
     }
 
     fn tell_state(&mut self) {
-        self.doors.status.tell(if self.lost {
+        let state = if self.lost {
             State::Failing
         } else if self.waiting_workers.is_empty() {
             State::Serving
         } else {
             State::Waiting
-        });
+        };
+        let turn = Turn::of(self.lost, self.doors.takeover.as_deref());
+        self.metrics.show(turn);
+        self.doors.status.tell(state, turn);
     }
 
     /// Handles a worker's report that a gateway serves the volume, for the first time or again.
@@ -262,6 +265,7 @@ impl Control {
             read_only: self.read_only,
             metrics: self.doors.status.metrics,
             state: State::Serving,
+            turn: Turn::of(self.lost, self.doors.takeover.as_deref()),
             version: spline_process::VERSION.to_owned(),
         };
         self.doors.status.publish(status).context("write the status file, check runtime_dir")?;
@@ -336,7 +340,7 @@ impl Control {
 
     fn greet(&mut self, socket: OwnedFd) -> anyhow::Result<()> {
         let CheckedVhost { queues, queue_size_max, .. } = self.device;
-        let shape = Shape { queues, queue_size_max, migrates: true };
+        let shape = Shape { queues, queue_size_max };
         if let Err(error) = self.poller.add(socket.as_fd(), FRONT, EventFlags::IN) {
             tracing::error!(%error, "front-end cannot be watched");
             return Ok(());

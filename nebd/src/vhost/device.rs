@@ -26,8 +26,6 @@ pub struct Shape {
     pub queues: u16,
     /// Most descriptors of each queue.
     pub queue_size_max: u16,
-    /// The guest may move to another host while it runs, so the dirty log is offered.
-    pub migrates: bool,
 }
 
 /// The result of a message. The reply is sent once the workers have carried out the orders.
@@ -67,7 +65,7 @@ impl Device {
     pub fn new(export: &Export, shape: Shape, held: bool) -> Self {
         Self {
             shape,
-            offered: config::features(export, shape.migrates),
+            offered: config::features(export),
             space: config::config_space(export, shape.queues),
             space_known: false,
             features: 0,
@@ -110,7 +108,7 @@ impl Device {
         match request {
             Request::GetFeatures => Ok(number(asked, self.offered)),
             Request::SetFeatures(features) => self.set_features(features),
-            Request::GetProtocolFeatures => Ok(number(asked, config::protocol_features(self.shape.migrates))),
+            Request::GetProtocolFeatures => Ok(number(asked, config::PROTOCOL_FEATURES)),
             Request::SetProtocolFeatures(features) => self.set_protocol_features(features),
             Request::SetOwner => Ok(self.begin()),
             Request::ResetOwner => Ok(self.reset()),
@@ -196,7 +194,7 @@ impl Device {
     }
 
     fn set_protocol_features(&mut self, features: u64) -> Result<Turn, Refusal> {
-        match features & !config::protocol_features(self.shape.migrates) {
+        match features & !config::PROTOCOL_FEATURES {
             0 => {
                 self.protocol = features;
                 Ok(Turn::default())
@@ -395,6 +393,12 @@ impl Device {
         self.memory = Arc::new(self.memory.with_log(None));
         self.held |= serving;
         Turn { orders: if serving { vec![Order::Abandon] } else { Vec::new() }, ..Turn::default() }
+    }
+
+    /// Whether the guest migrates while a queue is held. No message is taken then: the queue would stop without answering the requests
+    /// in its record, which the destination does not get.
+    pub fn holds_up_migration(&self) -> bool {
+        self.features & config::LOG_ALL != 0 && self.queues.iter().any(|queue| queue.phase == Phase::Held)
     }
 
     /// Starts the queues that were held, because no worker has abandoned requests any more.

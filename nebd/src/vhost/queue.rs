@@ -201,6 +201,8 @@ impl Queue {
             }
             queue.orphans.reverse();
         }
+        // A killed process may have written the ring without marking it.
+        queue.log(0, queue.rings.used.length());
         Ok(queue)
     }
 

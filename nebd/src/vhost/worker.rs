@@ -6,7 +6,7 @@
 //!
 //! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and answers them, over [`served`] queues.
 //! `link` sends requests to the gateway; `file` carries them out instead if the gateway has lent the volume's file. [`polling`] decides
-//! how long the worker polls the queues before it sleeps.
+//! how long the worker polls the queues before it sleeps. `stop` flushes before a queue stops.
 //!
 //! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it marked as used. `no_late_duplicate`: when
 //! a front-end disconnects, its requests are waited for. If the link was lost meanwhile, the worker sends a probe on the next link; the
@@ -19,8 +19,10 @@ mod orders;
 pub mod polling;
 mod requests;
 pub mod served;
+mod stop;
 
 use crate::export::Export;
+use crate::inflight::unflushed::Unflushed;
 use crate::inflight::{Entry, Inflight, Limits};
 use crate::lent::uring::Ring;
 use crate::lent::{Ended, Lent};
@@ -29,6 +31,7 @@ use crate::link::lent::LentLink;
 use crate::memory;
 use crate::metrics::Metrics;
 use crate::poller::Poller;
+use crate::takeover::Takeover;
 use crate::vhost::asked::Asked;
 use crate::vhost::memory::{GuestMemory, Segment};
 use crate::vhost::order::{Bell, Done, Mailbox, Order, Report};
@@ -37,7 +40,7 @@ use crate::vhost::ringed::RingStream;
 use anyhow::{Context, anyhow};
 use polling::Polling;
 use rustix::event::epoll::EventFlags;
-use served::Served;
+use served::{LastFlush, Served};
 use spline_link::{Header, Hello, Message};
 use spline_types::{Fault, Unavailable};
 use std::collections::BTreeMap;
@@ -91,6 +94,10 @@ pub struct Setup {
     pub size: Arc<AtomicU64>,
     /// The device's serial number, at most 20 bytes. Set before a queue is started.
     pub serial: Arc<OnceLock<String>>,
+    /// For the destination of a migration.
+    pub takeover: Option<Arc<Takeover>>,
+    /// Changes of all workers that no flush covers.
+    pub unflushed: Arc<Unflushed>,
     /// Counters.
     pub metrics: Metrics,
     /// What control wants.
@@ -127,6 +134,8 @@ pub struct Worker {
     lost: bool,
     /// Another gateway had the volume at some time since this process started. Requests from before that must not overwrite its writes.
     was_lost: bool,
+    /// A queue has stopped with a flush, which also covered what an earlier process left in the cache.
+    has_flushed: bool,
     /// A front-end has disconnected, and not all of its requests have ended.
     abandoning: bool,
     ended: bool,
@@ -180,7 +189,9 @@ impl Worker {
         let lent = Lent::new(volume, ring, &poller, BELL).context("prepare for a lent file")?;
         let now = Instant::now();
         Ok(Self {
-            link: open.map(|hello| Link::new(setup.gateway.clone(), hello, now)),
+            link: open
+                .map(|hello| Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())),
+            table: Inflight::sharing(Limits::VOLUME, Arc::clone(&setup.unflushed)),
             setup,
             poller,
             carrier: Carrier::None,
@@ -188,7 +199,6 @@ impl Worker {
             recalled: false,
             landed: Vec::new(),
             watching_out: false,
-            table: Inflight::new(Limits::VOLUME),
             queues: BTreeMap::new(),
             not_started: BTreeMap::new(),
             chain: Chain::default(),
@@ -198,6 +208,7 @@ impl Worker {
             known: false,
             lost: false,
             was_lost: false,
+            has_flushed: false,
             abandoning: false,
             ended: false,
             now,
@@ -338,6 +349,7 @@ impl Worker {
         for _ in 0..ROUNDS_PER_TURN {
             self.take_answers()?;
             let room = self.fetch_all();
+            self.begin_last_flushes();
             self.flush()?;
             self.queues.values_mut().for_each(Served::publish);
             let more = (room && (self.look() || self.listen_all())) | self.has_answers();
@@ -363,7 +375,7 @@ impl Worker {
         if let Carrier::Ring(ring) = &mut self.carrier {
             self.setup.metrics.link_wakeups.inc_by(ring.link().new_bells());
         }
-        let stopped = self.queues.iter().filter(|(_, served)| served.has_stopped());
+        let stopped = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
         let stopped: Vec<u16> = stopped.map(|(queue, _)| *queue).collect();
         for queue in stopped {
             if let Some(served) = self.queues.remove(&queue) {

@@ -25,7 +25,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
         let gateway = FakeGateway::new(&dir.path().join("gateway.sock"), SIZE);
         Self { dir, gateway }
@@ -44,7 +44,7 @@ impl Place {
     }
 
     /// All parts of an export with these settings.
-    fn spawn_as(&self, registry: &mut Registry, own: ExportConfig) -> Vec<Nebd> {
+    pub(crate) fn spawn_as(&self, registry: &mut Registry, own: ExportConfig) -> Vec<Nebd> {
         let export = ExportConfig {
             volume: "disk0".into(),
             listen_unix: Some(self.nbd()),
@@ -63,7 +63,7 @@ impl Place {
         Nebd::spawn(&export, doors, &Families::new(registry)).expect("starts")
     }
 
-    fn status_file(&self) -> PathBuf {
+    pub(crate) fn status_file(&self) -> PathBuf {
         StatusFile::path(self.dir.path(), Kind::Nbd, "disk0")
     }
 

@@ -5,8 +5,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use spline_link::memory::SharedMemory;
 use spline_link::ring::{GatewayRing, Piece, Position, RingAnswer, RingFds};
 use spline_link::{
-    Accepted, FEATURE_RING, HEADER_BYTES, Header, Hello, Identity, LinkVersion, Message, Mode, Refusal,
-    Refused, VolumeTraits, Welcome, extents, passing,
+    Accepted, FEATURE_RING, FEATURE_WAITS, HEADER_BYTES, Header, Hello, Identity, LinkVersion, Message, Mode,
+    Refusal, Refused, VolumeTraits, Welcome, extents, passing,
 };
 use spline_types::{
     BlockOp, BlockRequest, BlockSize, ByteRange, Completion, Epoch, Extent, Fault, Geometry, OnUnavailable,
@@ -55,6 +55,10 @@ pub(crate) struct Control {
     pub(crate) links: Vec<Mode>,
     /// For each link, whether it may write.
     pub(crate) writers: Vec<bool>,
+    /// For each link, whether it offered to wait.
+    pub(crate) waiters: Vec<bool>,
+    /// Such links are told to wait.
+    pub(crate) lets_wait: bool,
     /// The requests in the order in which they came, each with the number of its link.
     pub(crate) received: Vec<(usize, BlockRequest)>,
     /// How many completions were sent.
@@ -89,6 +93,8 @@ impl FakeGateway {
             identity: Identity::new(0, 1).expect("not 0"),
             links: Vec::new(),
             writers: Vec::new(),
+            waiters: Vec::new(),
+            lets_wait: false,
             received: Vec::new(),
             answered: 0,
             pieces: Vec::new(),
@@ -176,6 +182,7 @@ impl FakeGateway {
         let mut control = self.lock();
         control.links.push(hello.mode);
         control.writers.push(!hello.read_only);
+        control.waiters.push(hello.features & FEATURE_WAITS != 0);
         control.epoch += 1;
         assert_eq!(hello.features & FEATURE_RING, FEATURE_RING);
         let [memory, to_gateway, to_nebd] = <[OwnedFd; 3]>::try_from(fds).expect("a hello brings a ring");
@@ -185,7 +192,7 @@ impl FakeGateway {
             Some(refusal) => Welcome::Refused(Refused { refusal, text: format!("refused as {refusal:?}") }),
             None => Welcome::Accepted(Accepted {
                 version: LinkVersion::V4,
-                features: FEATURE_RING,
+                features: FEATURE_RING | if control.lets_wait { hello.features & FEATURE_WAITS } else { 0 },
                 epoch: Epoch::new(control.epoch),
                 identity: control.identity,
                 geometry: Geometry { size: control.image.len() as u64, block_size: BlockSize::B4096 },

@@ -19,7 +19,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 
-const SHAPE: Shape = Shape { queues: 3, queue_size_max: 256, migrates: true };
+const SHAPE: Shape = Shape { queues: 3, queue_size_max: 256 };
 /// Size of the memory that a front-end shares.
 const MEMORY: u64 = 64 << 10;
 /// How many inputs are processed between two checks of this process's descriptors.

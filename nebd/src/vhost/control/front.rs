@@ -70,7 +70,7 @@ impl Front {
 
     /// Whether the next message may be handled. Each message must be carried out and replied to before the next.
     pub fn reads(&self, crew: &Crew) -> bool {
-        crew.has_obeyed() && self.reply.is_none()
+        crew.has_obeyed() && self.reply.is_none() && !self.device.holds_up_migration()
     }
 
     /// The events that epoll must watch for, if they have changed since the last call. They always include the end of the connection.

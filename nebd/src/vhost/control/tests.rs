@@ -75,6 +75,7 @@ impl Rig {
             doors: VhostDoors {
                 listener: Listener::unix(&path).expect("binds"),
                 status: StatusFile::claim(dir.path(), Kind::Vhost, "disk0").expect("claims"),
+                takeover: None,
                 rings: Vec::new(),
             },
             hello: Gateway::hello(false),
@@ -255,7 +256,7 @@ fn the_next_front_end_waits_until_the_first_is_gone() {
 }
 
 #[test]
-fn a_guest_that_could_not_go_to_another_host_is_not_offered_to() {
+fn the_dirty_log_is_offered() {
     let rig = Rig::open(1);
     let mut front = rig.connect();
     let (log_all, log_shmfd) = (1 << 26, 1 << 1);

@@ -10,7 +10,7 @@ use spline_types::{BlockSize, Geometry};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-const SHAPE: Shape = Shape { queues: 4, queue_size_max: 256, migrates: true };
+const SHAPE: Shape = Shape { queues: 4, queue_size_max: 256 };
 const GUEST: u64 = 0x10_0000;
 const USER: u64 = 0x7f00_0000_0000;
 const BYTES: u64 = 1 << 20;
@@ -62,7 +62,7 @@ impl Device {
     fn agreed(held: bool) -> Self {
         let mut device = Self::fresh(held);
         device.does(Request::SetFeatures(MODERN));
-        device.does(Request::SetProtocolFeatures(config::protocol_features(true)));
+        device.does(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES));
         device.does(Request::SetMemTable(vec![(place(0, BYTES), file(BYTES))]));
         device
     }
@@ -126,8 +126,8 @@ fn base_of(reply: Option<&Reply>) -> u32 {
 fn a_front_end_brings_it_up_as_qemu_does() {
     let mut device = Device::fresh(false);
     let offered = number_of(&device.does(Request::GetFeatures));
-    assert_eq!(offered, config::features(&export(), true));
-    device.does(Request::SetProtocolFeatures(config::protocol_features(true)));
+    assert_eq!(offered, config::features(&export()));
+    device.does(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES));
     device.does(Request::SetOwner);
     assert_eq!(number_of(&device.does(Request::GetQueueNum)), 4);
     assert_eq!(number_of(&device.does(Request::GetMaxMemSlots)), 509);
@@ -260,8 +260,7 @@ fn acknowledgements_are_sent_only_where_they_are_awaited() {
     let mut device = Device::fresh(false);
     let quiet = device.say(Request::SetOwner, true).expect("taken");
     assert!(quiet.reply.is_none(), "not negotiated");
-    let quiet =
-        device.say(Request::SetProtocolFeatures(config::protocol_features(true)), true).expect("taken");
+    let quiet = device.say(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES), true).expect("taken");
     assert!(quiet.reply.is_none(), "negotiated by this very message");
     assert_eq!(number_of(&device.say(Request::SetOwner, true).expect("taken")), 0);
     assert!(device.say(Request::SetOwner, false).expect("taken").reply.is_none());
@@ -493,7 +492,7 @@ fn words() -> impl Strategy<Value = Words> {
         1 => (1..45u32).prop_map(|request| (request, Vec::new(), Brings::Nothing)),
         1 => prop_oneof![Just(MODERN), Just(MODERN | config::LOG_ALL), Just(0), any::<u64>()]
             .prop_map(|features| (2, vec![features], Brings::Nothing)),
-        1 => prop_oneof![8 => Just(config::protocol_features(true)), 1 => Just(8u64), 1 => any::<u64>()]
+        1 => prop_oneof![8 => Just(config::PROTOCOL_FEATURES), 1 => Just(8u64), 1 => any::<u64>()]
             .prop_map(|features| (16, vec![features], Brings::Nothing)),
         4 => Just((5, [vec![1], region(0, BYTES)].concat(), Brings::Memory)),
         1 => (0..4u64, 37..39u32).prop_map(move |(page, request)| {
@@ -603,4 +602,16 @@ proptest! {
         drop((device, told, writer));
         prop_assert_eq!(rustix::io::read(&reader, &mut [0; 1]).expect("end of file"), 0);
     }
+}
+
+#[test]
+fn a_migration_waits_for_held_queues() {
+    let mut device = Device::agreed(true);
+    device.prepare(0);
+    device.kicked(0);
+    assert!(!device.holds_up_migration());
+    device.does(Request::SetFeatures(MODERN | config::LOG_ALL));
+    assert!(device.holds_up_migration());
+    device.release().expect("starts");
+    assert!(!device.holds_up_migration());
 }

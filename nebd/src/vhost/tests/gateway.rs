@@ -23,6 +23,8 @@ pub(crate) struct Gateway {
     listener: UnixListener,
     dir: tempfile::TempDir,
     epochs: u64,
+    /// What its welcomes tell.
+    pub(crate) traits: VolumeTraits,
 }
 
 /// A link that the gateway has accepted.
@@ -46,7 +48,7 @@ impl Gateway {
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
         let listener = UnixListener::bind(dir.path().join("gateway.sock")).expect("binds");
-        Self { listener, dir, epochs: 0 }
+        Self { listener, dir, epochs: 0, traits: VolumeTraits::default() }
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -100,7 +102,7 @@ impl Gateway {
             epoch: Epoch::new(self.epochs),
             identity: Identity::new(0, 1).expect("not zero"),
             geometry: Geometry { size: 1 << 30, block_size: BlockSize::B4096 },
-            traits: VolumeTraits::default(),
+            traits: self.traits,
             on_unavailable,
             request_bytes_max: 32 << 20,
             requests_max: 1024,
@@ -239,7 +241,7 @@ impl GatewayLink {
         self.answer(id, Completion::Withdrawn, &[]);
     }
 
-    fn answer(&mut self, id: RequestId, completion: Completion, data: &[u8]) {
+    pub(crate) fn answer(&mut self, id: RequestId, completion: Completion, data: &[u8]) {
         if let Some(ring) = &mut self.ring {
             return ring.answer(id, completion, data);
         }

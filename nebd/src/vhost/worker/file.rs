@@ -27,7 +27,7 @@ impl Worker {
             let Some(entry) = self.table.next_to_send(Limits::VOLUME) else { break };
             let (request, guest) = match &entry.context {
                 Asked::Guest(guest) => (&entry.request, Some(guest)),
-                Asked::Probe => (&entry.request, None),
+                Asked::Probe | Asked::LastFlush(_) => (&entry.request, None),
             };
             let data = guest.filter(|_| request.op.carries_data());
             let pieces = data.into_iter().flat_map(|guest| {

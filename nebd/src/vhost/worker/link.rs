@@ -134,7 +134,7 @@ impl Worker {
                 self.setup.metrics.replays.inc_by(self.table.link_lost() as u64);
             }
         }
-        match link.fail(why, self.table.len(), self.now) {
+        match link.fail(why, self.table.at_stake(), self.now) {
             Next::Retry if self.lent.is_there() => {}
             Next::Retry => self.drop_abandoned(),
             Next::GiveUp(reason) => anyhow::bail!(reason),

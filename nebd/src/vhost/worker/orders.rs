@@ -56,7 +56,9 @@ impl Worker {
             Order::Abandon => return self.abandon(),
             Order::Join(hello) => {
                 let gateway = self.setup.gateway.clone();
-                self.link.get_or_insert_with(|| Link::new(gateway, *hello, self.now));
+                self.link.get_or_insert_with(|| {
+                    Link::new(gateway, *hello, self.now).sharing(self.setup.takeover.clone())
+                });
             }
             Order::Reopen => {
                 if std::mem::take(&mut self.lost)

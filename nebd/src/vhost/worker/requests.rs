@@ -93,11 +93,13 @@ impl Worker {
                 }
                 return Ok(());
             }
-            Wish::Block { .. } => (0, Err(Fault::Fenced)),
+            Wish::Block { op, .. } => (0, self.table.unflushed().fenced(op)),
             Wish::Serial => {
-                memory.log(&chain.writable, &memory);
                 let serial = self.setup.serial.get().map_or("", String::as_str);
-                (request::write_serial(&memory, &chain.writable, serial), Ok(()))
+                let written = request::write_serial(&memory, &chain.writable, serial);
+                // After the write: the front-end may copy the page as soon as it is marked.
+                memory.log(&chain.writable, &memory);
+                (written, Ok(()))
             }
             Wish::Nothing => (0, Ok(())),
             Wish::Refused(fault) => (0, Err(fault)),
@@ -113,7 +115,8 @@ impl Worker {
 
     /// Fails a request that has left the table without an answer from the gateway.
     pub(super) fn fail(&mut self, entry: Entry<Asked>, fault: Fault) {
-        if matches!(&entry.context, Asked::Guest(guest) if !guest.abandoned) {
+        let fails = fault != Fault::Fenced || self.table.unflushed().fenced(entry.request.op).is_err();
+        if matches!(&entry.context, Asked::Guest(guest) if !guest.abandoned) && fails {
             self.setup.metrics.log(fault);
         }
         self.answer(entry, Err(fault));
@@ -121,8 +124,14 @@ impl Worker {
 
     /// Answers a request that has left the table, unless its front-end has disconnected.
     pub(super) fn answer(&mut self, entry: Entry<Asked>, mut result: Result<(), Fault>) {
-        let Asked::Guest(mut guest) = entry.context else { return };
         let request = &entry.request;
+        let volatile_cache = self.setup.export.traits.volatile_cache;
+        result = self.table.unflushed().ended(request, entry.mark, volatile_cache, result);
+        let mut guest = match entry.context {
+            Asked::Guest(guest) => guest,
+            Asked::LastFlush(queue) => return self.end_last_flush(queue, result),
+            Asked::Probe => return,
+        };
         if request.op == BlockOp::Write && guest.memory.is_damaged() {
             // Part of the guest's memory vanished and was replaced by zeros, which may have been written.
             self.setup.metrics.log(Fault::Internal);
@@ -136,7 +145,8 @@ impl Worker {
             request::answer(&guest.memory, guest.status, result.map_or_else(blk_status, |()| BlkStatus::Ok));
             // The dirty log belongs to the current memory: a migration may have begun since the request.
             let now = served.queue.memory();
-            if read > 0 {
+            // A read that failed may have filled a part of its buffer.
+            if request.op == BlockOp::Read {
                 now.log(&guest.data, &guest.memory);
             }
             now.log(&[guest.status], &guest.memory);

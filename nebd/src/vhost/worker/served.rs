@@ -16,6 +16,17 @@ use std::time::{Duration, Instant};
 /// How long a front-end may take to map a part of the guest's memory again after it has unmapped it.
 const REARRANGED_WITHIN: Duration = Duration::from_millis(100);
 
+/// How far the flush is that a queue needs before it stops.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LastFlush {
+    /// Not begun.
+    Due,
+    /// In the in-flight table.
+    Asked,
+    /// Ended, or not needed.
+    Over,
+}
+
 /// The queue.
 #[derive(Debug)]
 pub struct Served {
@@ -33,6 +44,8 @@ pub struct Served {
     pub broken: bool,
     /// The queue stops once all fetched requests are answered.
     pub stopping: bool,
+    /// The flush that follows those requests.
+    pub last_flush: LastFlush,
     /// Writes must be durable when they are answered, because the driver has not accepted FLUSH.
     pub writethrough: bool,
     kick: Option<OwnedFd>,
@@ -54,6 +67,7 @@ impl Served {
             outside_since: None,
             broken: false,
             stopping: false,
+            last_flush: LastFlush::Due,
             writethrough: start.features & FLUSH == 0,
             kick: None,
             call: None,
@@ -129,7 +143,7 @@ impl Served {
     }
 
     /// Whether it was told to stop and has no unanswered request left.
-    pub fn has_stopped(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         let nothing_left = self.queue.orphans() == 0 || self.broken || !self.was_enabled;
         self.stopping && self.queue.open() == 0 && nothing_left
     }

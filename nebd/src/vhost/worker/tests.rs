@@ -18,6 +18,7 @@ const STATUS: u64 = BUFFERS + (3 << 20);
 /// Where a test's request headers are.
 const HEADERS: u64 = BUFFERS + (2 << 20);
 
+mod migration;
 mod operations;
 
 struct Place {
@@ -77,6 +78,8 @@ impl Place {
                 read_only: false,
             },
             size: Arc::clone(&size),
+            takeover: None,
+            unflushed: Arc::default(),
             serial: Arc::new(OnceLock::from("disk0".to_owned())),
             metrics: Families::new(&mut Registry::default()).of("disk0", "vhost-0"),
             orders: Arc::clone(&orders),

@@ -9,12 +9,11 @@ use vhost::VhostBackend;
 #[test]
 fn that_were_not_offered() -> anyhow::Result<()> {
     play(|stage| {
-        // Bit 26, and bit 1 of the protocol features: the log of changed memory. Without it, a front-end refuses to migrate.
-        for bit in [0, 3, 4, 24, 26, 33, 34, 40, 63] {
+        for bit in [0, 3, 4, 24, 33, 34, 40, 63] {
             let guest = Guest::greeted(stage.socket(), Setup::default())?;
             guest.turned_down(request::SET_FEATURES, &u64s(&[guest.features | 1 << bit]), &[])?;
         }
-        for bit in [1, 8, 20, 40, 63] {
+        for bit in [8, 20, 40, 63] {
             let guest = Guest::greeted(stage.socket(), Setup::default())?;
             guest.turned_down(request::SET_PROTOCOL_FEATURES, &u64s(&[1 << 3 | 1 << bit]), &[])?;
         }

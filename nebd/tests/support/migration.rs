@@ -1,0 +1,101 @@
+//! nebd as the destination and as the source of a migration.
+
+use crate::cases::Place;
+use crate::client::Client;
+use crate::gateway::Manner;
+use prometheus_client::registry::Registry;
+use spline_link::{Message, Mode, Refusal};
+use spline_nebd::Nebd;
+use spline_nebd::config::ExportConfig;
+use spline_nebd::nbd::protocol::*;
+use spline_nebd::status_file::{Status, Turn};
+use spline_nebd::takeover::Takeover;
+use spline_types::{Epoch, Fault};
+
+fn destination(place: &Place, registry: &mut Registry) -> anyhow::Result<Nebd> {
+    let mut nebd =
+        place.spawn_as(registry, ExportConfig { migrate: true, ..ExportConfig::default() }).remove(0);
+    nebd.wait_ready().map(|_| nebd)
+}
+
+#[test]
+fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
+    let (place, mut registry) = (Place::new(), Registry::default());
+    let gateway = &place.gateway;
+    gateway.lock().lets_wait = true;
+    gateway.listen();
+    let nebd = destination(&place, &mut registry).expect("waits");
+    let shows = |turn, name: &str| {
+        let status: Status =
+            serde_json::from_slice(&std::fs::read(place.status_file()).expect("reads")).expect("parses");
+        assert_eq!(status.turn, turn);
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
+        let set: Vec<_> = text
+            .lines()
+            .filter(|line| line.starts_with("spline_nebd_turn") && line.ends_with(" 1"))
+            .collect();
+        assert!(matches!(set[..], [line] if line.contains(name)), "{set:?}");
+    };
+    let mut client = Client::connect(&place.nbd());
+    assert_eq!(client.read(1, 0, 1), [0]);
+    shows(Turn::Waiting, "waiting");
+
+    gateway.lock().manner = Manner::Withdraw;
+    client.write(2, 0, b"x");
+    gateway.wait("the write is withdrawn", |control| control.answered == 2);
+    gateway.kill();
+    gateway.lock().lets_wait = false;
+    gateway.lock().manner = Manner::Answer;
+    gateway.listen();
+    assert_eq!(client.reply(), (2, 0));
+    shows(Turn::Serving, "serving");
+
+    gateway.kill();
+    gateway.lock().refuse = Some(Refusal::Held);
+    gateway.listen();
+    client.send(CMD_FLUSH, 3, 0, 0);
+    assert_eq!(client.reply(), (3, 0));
+    shows(Turn::Lost, "lost");
+
+    let record = Takeover::path(&place.status_file());
+    let left_by_a_crash = std::fs::read(&record).expect("reads");
+    nebd.shutdown().expect("ends cleanly");
+    assert!(!record.exists());
+    std::fs::write(&record, left_by_a_crash).expect("writes");
+    // A refusal does not make the next start a new migration.
+    for _ in 0..2 {
+        let said = destination(&place, &mut Registry::default()).expect_err("held").to_string();
+        assert!(said.contains("disk0.turn"), "{said}");
+    }
+    let resume = |epoch| Mode::Resume { epoch: Epoch::new(epoch) };
+    assert_eq!(gateway.lock().links, [Mode::Open, resume(1), resume(2), resume(2), resume(2)]);
+    assert_eq!(gateway.lock().waiters, [true, true, false, false, false]);
+}
+
+#[test]
+fn a_gateway_that_does_not_know_waiting_is_named() {
+    let place = Place::new();
+    place.gateway.lock().refuse = Some(Refusal::Held);
+    place.gateway.listen();
+    let said = destination(&place, &mut Registry::default()).expect_err("held").to_string();
+    assert!(said.contains("too old for --migrate"), "{said}");
+}
+
+#[test]
+fn flushes_of_a_source_succeed_until_a_write_has_failed() {
+    let (place, _nebd) = Place::serving();
+    let mut client = Client::connect(&place.nbd());
+    place.gateway.lock().manner = Manner::Fail(Fault::Fenced);
+    client.send(CMD_FLUSH, 1, 0, 0);
+    assert_eq!(client.reply(), (1, 0));
+    place.gateway.lock().manner = Manner::Hold;
+    place.gateway.say(&Message::Lost);
+    for (command, length, error) in
+        [(CMD_READ, 512, 108), (CMD_FLUSH, 0, 0), (CMD_TRIM, 4096, 108), (CMD_FLUSH, 0, 108)]
+    {
+        client.send(command, 2, 0, length);
+        assert_eq!(client.reply(), (2, error), "command={command}");
+    }
+    assert_eq!(place.gateway.lock().links, [Mode::Open], "it does not ask for the volume again");
+}
