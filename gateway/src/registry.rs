@@ -314,6 +314,8 @@ impl Registry {
             true => lost = self.settle(session).await,
             // A borrower without a link still has the file and its lock.
             false if session.loans.any() => drop(session.engine.release().await),
+            // The export goes on waiting with the next gateway.
+            false if session.engine.waits() && self.is_leaving() => drop(session.engine.release().await),
             false => session.engine.close().await,
         }
         self.ended(session, lost);
