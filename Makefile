@@ -39,7 +39,7 @@ BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd splin
 # Those that the last released commit has.
 RELEASED_BINARIES = $(filter-out spline-worker,$(BINARIES))
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
-	spline-chunkserver@.service spline-mds.service spline-worker.service spline.target
+	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
 # which only root may read.
 CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
@@ -124,6 +124,7 @@ install: paths
 	install -m 644 systemd/tmpfiles.conf "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf"
 	install -D -m 644 systemd/60-spline.rules "$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
 	install -D -m 644 -t "$(DESTDIR)$(PREFIX)/share/spline/monitoring" monitoring/*
+	install -D -m 755 -t "$(DESTDIR)$(PREFIX)/share/spline/libvirt" libvirt/hook
 	install -m 644 docs/*.md "$(DESTDIR)$(PREFIX)/share/doc/spline"
 	for name in $(CONFIGS); do \
 		test -e "$(DESTDIR)/etc/spline/$$name" || install -m 644 systemd/config/$$name "$(DESTDIR)/etc/spline/$$name" || exit 1; \

@@ -12,13 +12,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// Default link socket of a gateway.
-const GATEWAY_SOCKET: &str = "/run/spline/gateway.sock";
+pub(crate) const GATEWAY_SOCKET: &str = "/run/spline/gateway.sock";
 /// Default addresses of a gateway's administration service, tried in this order.
 pub(crate) const GATEWAY_ADMIN: [&str; 2] = ["/run/spline/admin.sock", "127.0.0.1:6710"];
 /// Default addresses of a metadata server, tried in this order.
 const MDS: [&str; 2] = ["/run/spline/mds.sock", "127.0.0.1:6700"];
 /// Default directory of status files.
-const RUNTIME_DIR: &str = "/run/spline";
+pub(crate) const RUNTIME_DIR: &str = "/run/spline";
+/// Help of `--migrate`.
+pub(crate) const MIGRATE: &str = "Be the destination of a live migration: read while another host has the volume, and take it over at \
+    the first write or with `spline export take-over`";
 
 /// Replicated volumes as block devices
 #[derive(Parser, Debug)]
@@ -81,6 +84,15 @@ pub enum Command {
     /// Serve volumes to virtual machines, as vhost-user-blk disks
     #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
     Vhost(Vhost),
+    /// Start, stop and take over the exports of guests; for programs that run and migrate them
+    #[command(subcommand, after_help = format!("Example:\n  spline export start disk0 --migrate\n\n{}", crate::exit::HELP))]
+    Export(crate::export::command::ExportCommand),
+    /// What libvirt runs to give its domains their disks
+    #[command(
+        subcommand,
+        after_help = "Example:\n  ln -s /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
+    )]
+    Libvirt(crate::libvirt::LibvirtCommand),
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(Cluster),
@@ -264,6 +276,9 @@ pub enum Nbd {
         #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
         runtime_dir: PathBuf,
     },
+    /// Print the element that libvirt's domain XML needs for an export
+    #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
+    Xml(crate::libvirt::print::Wanted),
 }
 
 /// What to export to NBD clients, and where.
@@ -272,6 +287,9 @@ pub struct NbdExport {
     /// What every export has.
     #[command(flatten)]
     pub export: Export,
+    /// Wait for the volume.
+    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
+    pub migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", conflicts_with = "tcp", value_parser = path::parser())]
     pub socket: Option<PathBuf>,
@@ -362,16 +380,7 @@ pub enum Vhost {
     },
     /// Print the elements that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline vhost xml disk0 --target vdb")]
-    Xml {
-        /// The volume, as `vhost ls` shows it
-        volume: String,
-        /// Name of the disk in the domain
-        #[arg(long, default_value = "vda", value_name = "NAME")]
-        target: String,
-        /// Directory of the status files
-        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
-        runtime_dir: PathBuf,
-    },
+    Xml(crate::libvirt::print::Wanted),
 }
 
 /// What to export to a virtual machine, and how.
@@ -380,6 +389,9 @@ pub struct VhostExport {
     /// What every export has.
     #[command(flatten)]
     pub export: Export,
+    /// Wait for the volume.
+    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
+    pub migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
     pub socket: Option<PathBuf>,
@@ -577,6 +589,11 @@ mod tests {
             "spline volume create file:/srv/a 1G",
             "spline volume rename disk0 file:/srv/a",
             "spline nbd export file:a.img",
+            "spline nbd export disk0 --migrate --force",
+            "spline vhost export disk0 --migrate --shared",
+            "spline nbd map disk0 --migrate",
+            "spline export start disk0 --migrate --read-only",
+            "spline export start disk0 --queues 2",
             "spline nbd export disk0 --socket ~root/a",
         ] {
             let error = parse_from::<Cli>(line.split(' ').map(Into::into)).expect_err(line);

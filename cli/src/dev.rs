@@ -75,6 +75,7 @@ fn serve(
         read_only: false,
         shared: false,
         force: false,
+        migrate: false,
         user: None,
         metrics: None,
         runtime_dir: dir.runtime_dir(),

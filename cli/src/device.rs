@@ -149,7 +149,7 @@ fn start(
     if alive.is_none() && unit::is_there() {
         return Ok((device, unit::start(&wanted, device, waits)?));
     }
-    let (_, export) = export::start(wanted, Listen::Device(device))?;
+    let (_, export) = export::start(wanted, Listen::Device(device), false)?;
     Ok((device, Some(export)))
 }
 

@@ -1,6 +1,7 @@
 //! Exit statuses that tell scripts why a command was refused.
 //!
-//! Used by the commands on snapshots, clones, tasks and backups. The others exit with 1 for every refusal, on which scripts rely. Pure.
+//! Used by the commands on snapshots, clones, tasks and backups, and by `spline export`. The others exit with 1 for every refusal, on
+//! which scripts rely. Pure.
 
 use tonic::{Code, Status};
 

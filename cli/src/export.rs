@@ -1,8 +1,12 @@
 //! Starts, lists and stops exports: the part that is the same for NBD and for virtual machines.
 //!
-//! Called by `nbd` and `vhost`. Must not know NBD, vhost-user or nebd's flags.
+//! Called by `nbd`, `vhost` and [`managed`]. Must not know NBD, vhost-user or nebd's flags.
 
 pub mod clients;
+pub mod command;
+pub mod managed;
+pub mod take_over;
+mod unit;
 
 use crate::args;
 use crate::nbd_client::{NbdAddress, NbdClient};
@@ -91,15 +95,14 @@ fn default_socket(wanted: &args::Export, kind: Kind) -> anyhow::Result<PathBuf> 
     files::socket(&dir(wanted)?, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?)
 }
 
-/// Starts a nebd process that listens as `listen` says, and waits until it serves. If the volume is exported in the same way already,
-/// nothing is started. Returns the settings, with the port that was chosen, and the export.
+/// The settings of an export's process. A reader needs no turn, so it ignores `migrate`.
 ///
 /// # Errors
-/// Why the volume is not served, or how an existing export differs.
-pub fn start(wanted: args::Export, listen: Listen) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+/// If the working directory is unknown, or the status files can not be read.
+pub fn spec(wanted: args::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
     let wanted = as_served(wanted);
     let (dir, kind) = (dir(&wanted)?, listen.kind());
-    let spec = NebdSpec {
+    Ok(NebdSpec {
         log: files::log(&dir, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?),
         volume: wanted.volume,
         gateway: std::path::absolute(wanted.gateway)?,
@@ -107,13 +110,27 @@ pub fn start(wanted: args::Export, listen: Listen) -> anyhow::Result<(NebdSpec, 
         read_only: wanted.read_only,
         shared: wanted.shared,
         force: wanted.force,
+        migrate: migrate && !wanted.read_only,
         user: wanted.user,
         metrics: wanted.metrics_listen,
         runtime_dir: std::path::absolute(wanted.runtime_dir)?,
-    };
-    let export = match serving(kind, &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
+    })
+}
+
+/// Starts a nebd process that listens as `listen` says, and waits until it serves. If the volume is exported in the same way already,
+/// nothing is started. Returns the settings, with the port that was chosen, and the export.
+///
+/// # Errors
+/// Why the volume is not served, or how an existing export differs.
+pub fn start(
+    wanted: args::Export,
+    listen: Listen,
+    migrate: bool,
+) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+    let spec = spec(wanted, listen, migrate)?;
+    let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
         Some(found) => same(found, &spec)?,
-        None => start_anew(&spec, &dir)?,
+        None => start_anew(&spec)?,
     };
     let tcp = export.nbd_addresses().find(|address| matches!(address, NbdAddress::Tcp(_)));
     let listen = match (spec.listen, tcp) {
@@ -124,14 +141,15 @@ pub fn start(wanted: args::Export, listen: Listen) -> anyhow::Result<(NebdSpec, 
     Ok((NebdSpec { listen, ..spec }, export))
 }
 
-fn start_anew(spec: &NebdSpec, dir: &Path) -> anyhow::Result<ExportStatus> {
+fn start_anew(spec: &NebdSpec) -> anyhow::Result<ExportStatus> {
     ensure!(
         spec.volume.len() <= VOLUME_BYTES_MAX,
         "name is too long for the files of an export, choose a shorter one with spline volume rename: bytes={} \
          limit={VOLUME_BYTES_MAX}",
         spec.volume.len()
     );
-    std::fs::create_dir_all(dir).with_context(|| {
+    let dir = spec.runtime_dir.join("nebd");
+    std::fs::create_dir_all(&dir).with_context(|| {
         format!("can not create the directory, choose another with --runtime-dir: path={}", dir.display())
     })?;
     if spec.user.is_none()
@@ -210,6 +228,7 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
         (!read_only && wanted.read_only, "for writing too"),
         (!metrics, "without these metrics"),
         (!device, "with other queues or another serial"),
+        (wanted.migrate && !found.waits(), "and does not wait for a migration"),
         (wanted.force, "and --force is only for a new export"),
     ];
     if let Some((_, how)) = differs.into_iter().find(|(differs, _)| *differs) {
@@ -295,6 +314,7 @@ pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Re
     }
     status::forget(&export)
         .with_context(|| format!("can not remove the status file: path={}", export.file.display()))?;
+    status::forget_turn(runtime_dir, kind, volume)?;
     Ok(Removed { volume: volume.to_owned(), pid, clients })
 }
 
@@ -315,6 +335,9 @@ pub fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
     // Most exports have no metrics page of their own.
     let with_metrics = found.iter().any(|export| export.metrics.is_some());
     let mut header = vec!["volume", "pid", "state", "sockets", "version"];
+    // The turn matters only around a migration.
+    let with_turn = found.iter().any(|export| export.waits() || export.is_lost());
+    header.extend(with_turn.then_some("turn"));
     header.extend(with_metrics.then_some("metrics"));
     table(
         &header,
@@ -328,6 +351,7 @@ pub fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
                 sockets,
                 export.version.clone(),
             ];
+            row.extend(with_turn.then(|| export.turn.clone().unwrap_or_else(|| "-".into())));
             let metrics = export.metrics.map(|address| format!("http://{address}/metrics"));
             row.extend(with_metrics.then(|| metrics.unwrap_or_else(|| "-".into())));
             row

@@ -53,10 +53,12 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
         &[3, 4, 5, 6, 7, 8],
         sessions.iter().map(|session| {
             let only = if session.read_only { ", read-only" } else { "" };
+            let state =
+                if session.waiting && session.state == "serving" { "waiting" } else { &session.state };
             vec![
                 session.volume.clone(),
                 session.engine.clone(),
-                format!("{}{only}", session.state),
+                format!("{state}{only}"),
                 session.epoch.to_string(),
                 ByteSize(session.size_bytes).to_string(),
                 links(session),
@@ -99,6 +101,7 @@ mod tests {
             inflight_bytes: 16384,
             state: "serving".into(),
             read_only: false,
+            waiting: false,
             limits: Limits::read("iops=500"),
             since_unix_ms: 61_000,
         };
@@ -118,6 +121,8 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("1 lent, 1 ring, 1 socket") && text.contains("61 s ago  500 iops\n"), "{text}");
+        status.sessions[0].waiting = true;
+        assert!(human(&status, 122_000).contains("cluster  waiting"));
         status.sessions[0].read_only = true;
         status.sessions[0].state = "fenced".into();
         status.sessions[0].links = 0;

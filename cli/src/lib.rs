@@ -4,7 +4,7 @@
 //! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
 //! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
-//! [`volume_backup`], [`schedule`], [`task`],
+//! [`volume_backup`], [`schedule`], [`task`], [`libvirt`],
 //! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
 //! [`shell`] → [`progress`], [`output`], [`exit`].
 
@@ -18,6 +18,7 @@ pub mod device;
 pub mod exit;
 pub mod export;
 pub mod gateway;
+pub mod libvirt;
 pub mod limits;
 pub mod mds;
 pub mod members;
@@ -30,6 +31,7 @@ pub mod schedule;
 pub mod service;
 pub mod shell;
 pub mod snapshot;
+mod systemd;
 pub mod task;
 pub mod top;
 pub mod transfer;
@@ -100,6 +102,8 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Top(wanted) => block_on(top::run(wanted, &cli.global.mds, output)),
         args::Command::Nbd(command) => nbd::run(command, output),
         args::Command::Vhost(command) => vhost::run(command, output),
+        args::Command::Export(command) => export::command::run(command, output),
+        args::Command::Libvirt(command) => libvirt::run(command, output),
         args::Command::Dev(wanted) => dev::run(&wanted, output),
         args::Command::Completions { shell } => {
             let mut script = Vec::new();

@@ -73,6 +73,7 @@ pub fn run(command: args::Nbd, output: Output) -> anyhow::Result<()> {
         args::Nbd::MapAll(wanted) => output.print(&device::map_all(wanted)?, |mapped| {
             mapped.iter().map(|mapped| format!("{} {}\n", mapped.device, mapped.volume)).collect()
         }),
+        args::Nbd::Xml(wanted) => crate::libvirt::print::nbd(&wanted, output),
         args::Nbd::Ls { runtime_dir } => {
             let found = Found {
                 exports: status::read_all(&runtime_dir, Kind::Nbd)?,
@@ -93,7 +94,7 @@ fn export(wanted: args::NbdExport) -> anyhow::Result<Exported> {
         (None, Some(path)) => NbdAddress::Unix(std::path::absolute(path)?),
         (None, None) => export::default_nbd(&wanted.export)?,
     };
-    let (spec, export) = export::start(wanted.export, Listen::Nbd(listen))?;
+    let (spec, export) = export::start(wanted.export, Listen::Nbd(listen), wanted.migrate)?;
     let uri = match &spec.listen {
         // An existing export may have a name other than the volume's.
         Listen::Nbd(address) if !export.export.is_empty() => address.uri(&export.export),

@@ -42,6 +42,8 @@ pub struct NebdSpec {
     pub shared: bool,
     /// Take the volume from another gateway.
     pub force: bool,
+    /// Wait for the volume, as the destination of a migration.
+    pub migrate: bool,
     /// The user as which the process runs.
     pub user: Option<String>,
     /// Address of the metrics page. Port 0 selects a free port.
@@ -154,6 +156,9 @@ impl NebdSpec {
         }
         if self.force {
             command.arg("--force");
+        }
+        if self.migrate {
+            command.arg("--migrate");
         }
         if let Some(user) = &self.user {
             command.arg("--user").arg(user);
@@ -281,6 +286,7 @@ mod tests {
             read_only: false,
             shared: false,
             force: false,
+            migrate: false,
             user: None,
             metrics: None,
             runtime_dir: dir.path().into(),

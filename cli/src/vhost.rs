@@ -8,15 +8,14 @@ pub mod qemu;
 
 use crate::args;
 use crate::export;
-use crate::nebd::status::{self, ExportStatus, Kind};
+use crate::nebd::status::{self, Kind};
 use crate::nebd::{Listen, VhostDevice};
 use crate::output::Output;
 use crate::shell::quoted;
-use anyhow::Context;
 use attach::Disk;
 use serde::Serialize;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// What `vhost export` prints.
 #[derive(Serialize)]
@@ -33,13 +32,6 @@ struct Exported {
     qemu: Vec<String>,
     /// QEMU's arguments for guest memory that the export's process can map; `SIZE` stands for the guest's memory size.
     qemu_memory: Vec<String>,
-}
-
-/// What `vhost xml` prints.
-#[derive(Serialize)]
-struct Xml {
-    memory_backing: String,
-    disk: String,
 }
 
 /// Carries out one command on exports.
@@ -62,17 +54,7 @@ pub fn run(command: args::Vhost, output: Output) -> anyhow::Result<()> {
         }
         args::Vhost::Ls { runtime_dir } => output
             .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| export::list(found, &runtime_dir)),
-        args::Vhost::Xml { volume, target, runtime_dir } => {
-            let export = export::find(Kind::Vhost, &volume, &runtime_dir)?;
-            let disk = disk(&export)?;
-            let xml = Xml { memory_backing: attach::memory_xml(), disk: disk.xml(&target) };
-            output.print(&xml, |xml| {
-                format!(
-                    "<!-- into <domain>, once -->\n{}<!-- into <devices> -->\n{}",
-                    xml.memory_backing, xml.disk
-                )
-            })
-        }
+        args::Vhost::Xml(wanted) => crate::libvirt::print::vhost(&wanted, output),
     }
 }
 
@@ -92,7 +74,7 @@ fn export(wanted: args::VhostExport, version: Option<qemu::Version>) -> anyhow::
         threads: wanted.threads,
         serial: wanted.serial.or(serial),
     };
-    let (spec, export) = export::start(wanted.export, Listen::Vhost(device))?;
+    let (spec, export) = export::start(wanted.export, Listen::Vhost(device), wanted.migrate)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
     Ok(Exported {
         qemu: disk.qemu(qemu::reconnect(version)),
@@ -104,11 +86,6 @@ fn export(wanted: args::VhostExport, version: Option<qemu::Version>) -> anyhow::
         log: spec.log,
         socket: socket.clone(),
     })
-}
-
-fn disk(export: &ExportStatus) -> anyhow::Result<Disk<'_>> {
-    let socket = export.sockets.first().context("the status file names no socket")?;
-    Ok(Disk { volume: &export.volume, socket: Path::new(socket), queues: export.queues.unwrap_or(1) })
 }
 
 fn hint(exported: &Exported, version: Option<qemu::Version>) -> String {

@@ -6,10 +6,10 @@ use crate::args;
 use crate::export::{self, SERVE_LIMIT};
 use crate::nebd::LOOK_EVERY;
 use crate::nebd::status::{ExportStatus, Kind};
-use anyhow::{Context, bail, ensure};
+use crate::systemd::{self, systemctl};
+use anyhow::{Context, bail};
 use spline_nbd_device::{Device, RUN_DIR};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Instant;
 
 /// The user that serves the volume, where the package has made it.
@@ -23,15 +23,9 @@ fn config(device: Device) -> PathBuf {
     Path::new(RUN_DIR).join(format!("nbd{}.toml", device.0))
 }
 
-fn systemctl(arguments: &[&str]) -> anyhow::Result<std::process::Output> {
-    let output = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
-    output.context("run systemctl")
-}
-
 /// Whether systemd runs here and knows the unit.
 pub(super) fn is_there() -> bool {
-    Path::new("/run/systemd/system").exists()
-        && systemctl(&["cat", &name(Device(0))]).is_ok_and(|output| output.status.success())
+    systemd::knows(&name(Device(0)))
 }
 
 /// Whether a unit runs for the device, which may not be connected yet.
@@ -74,8 +68,7 @@ pub(super) fn start(
         std::fs::write(&force, "FORCE=--force\n")?;
     }
     let unit = name(device);
-    let started = systemctl(&["start", "--no-block", &unit])?;
-    ensure!(started.status.success(), "{}", String::from_utf8_lossy(&started.stderr).trim());
+    systemd::order(&["start", "--no-block", &unit])?;
     if !waits {
         return Ok(None);
     }
@@ -94,19 +87,10 @@ fn wait(wanted: &args::Export, unit: &str) -> anyhow::Result<ExportStatus> {
         {
             return Ok(found);
         }
-        let state = systemctl(&["show", "--value", "--property=NRestarts", unit])?;
-        let has_failed = String::from_utf8_lossy(&state.stdout).trim() != "0";
-        if has_failed || Instant::now() >= deadline {
-            let log = Command::new("journalctl")
-                .args(["--no-pager", "--output=cat", "--lines=20", "--unit", unit])
-                .output();
-            let log =
-                log.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-            let words =
-                log.lines().rfind(|line| line.starts_with("spline-nebd: ") && !line.contains("nebd ended"));
+        if systemd::has_failed(unit)? || Instant::now() >= deadline {
             bail!(
                 "volume can not be mapped: {} log: journalctl --unit {unit}",
-                words.map_or("its nebd does not serve yet", |line| line.trim_start_matches("spline-nebd: "))
+                systemd::last_words(unit).as_deref().unwrap_or("its nebd does not serve yet")
             );
         }
         std::thread::sleep(LOOK_EVERY);

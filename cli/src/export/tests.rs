@@ -10,6 +10,7 @@ fn spec(listen: Listen) -> NebdSpec {
         read_only: false,
         shared: false,
         force: false,
+        migrate: false,
         user: None,
         metrics: None,
         runtime_dir: "/run".into(),
@@ -64,6 +65,9 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
     assert!(
         refused(&ExportStatus { read_only: Some(true), ..nbd.clone() }, &wanted).contains("for reading only")
     );
+    let migrate = NebdSpec { migrate: true, ..wanted.clone() };
+    assert!(refused(&nbd, &migrate).contains("does not wait"));
+    same(ExportStatus { turn: Some("waiting".into()), ..nbd.clone() }, &migrate).expect("it waits");
     refused(&nbd, &NebdSpec { force: true, ..wanted.clone() });
     refused(&nbd, &NebdSpec { metrics: metrics(8), ..wanted.clone() });
     refused(

@@ -2,6 +2,7 @@
 //!
 //! Called by the commands. Must not know how results are printed.
 
+use crate::exit::Refused;
 use crate::limits::Limits;
 use crate::service::Service;
 use anyhow::bail;
@@ -16,6 +17,8 @@ use tonic::{Code, Status};
 
 /// Longest wait for a gateway's status, which it has in memory.
 const STATUS_LIMIT: Duration = Duration::from_secs(10);
+/// Longest wait for one attempt to take a volume over. The gateway gives up earlier.
+const TAKE_OVER_LIMIT: Duration = Duration::from_secs(30);
 /// The service in error messages.
 const SERVICE: Service = Service { name: "gateway", flag: "--admin or SPLINE_GATEWAY_ADMIN" };
 
@@ -64,6 +67,8 @@ pub struct VolumeSession {
     /// `serving`; `fenced` if another gateway has the volume; `reopening` after a failed upgrade, until a metadata server has renewed the
     /// session.
     pub state: String,
+    /// The destination of a migration, which only reads so far.
+    pub waiting: bool,
     /// Writes are refused.
     pub read_only: bool,
     /// The limits that the gateway keeps.
@@ -88,6 +93,22 @@ pub struct Upgraded {
     /// Longest time for which one of these links was not served, microseconds.
     pub pause_us: u64,
 }
+
+/// The result of a takeover.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct TakenOver {
+    /// The volume.
+    pub volume: String,
+    /// False if this gateway had it already.
+    pub taken: bool,
+    /// Number of the session.
+    pub epoch: u64,
+}
+
+/// A failure that may pass.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct TryAgain(String);
 
 /// A connection to the service.
 #[derive(Clone, Debug)]
@@ -147,6 +168,31 @@ impl Admin {
         Ok(Upgraded { version, pid, sessions, took_ms, links, pause_us })
     }
 
+    /// Gives a volume to the export that waits for it.
+    ///
+    /// # Errors
+    /// [`Refused`], [`TryAgain`], or what else the gateway says.
+    pub async fn take_over(&self, volume: &str) -> anyhow::Result<TakenOver> {
+        let (mut client, volume) = (self.client.clone(), volume.to_owned());
+        let reply =
+            timeout(TAKE_OVER_LIMIT, client.take_over(pb::TakeOverRequest { volume: volume.clone() })).await;
+        let reply = reply.unwrap_or_else(|_| Err(Status::unavailable("gateway does not answer")));
+        if let Err(status) = &reply {
+            let message = status.message().to_owned();
+            match status.code() {
+                Code::NotFound => bail!(Refused::NotFound(message)),
+                Code::FailedPrecondition => bail!(Refused::InUse(message)),
+                // The last two stand for a connection that broke.
+                Code::Unavailable | Code::Unknown | Code::Cancelled => {
+                    bail!(TryAgain(format!("{message} admin={}", self.address)))
+                }
+                _ => {}
+            }
+        }
+        let pb::TakeOverReply { taken, epoch } = self.explain(reply)?;
+        Ok(TakenOver { volume, taken, epoch })
+    }
+
     fn explain<T>(&self, result: Result<tonic::Response<T>, Status>) -> anyhow::Result<T> {
         match result {
             Ok(response) => Ok(response.into_inner()),
@@ -169,6 +215,7 @@ fn session(pb: pb::VolumeSession) -> VolumeSession {
         inflight_requests: pb.inflight_requests,
         inflight_bytes: pb.inflight_bytes,
         state: pb.state,
+        waiting: pb.waiting,
         read_only: pb.read_only,
         limits: Limits::read(&pb.limits),
         since_unix_ms: pb.since_unix_ms,

@@ -68,6 +68,14 @@ fn name(kind: Kind, volume: &str, ending: &str, room: usize, with_digest: bool) 
     name + &ending
 }
 
+/// A short name that suits files and units of systemd, and differs for different texts. Most names stay as they are.
+pub fn plain(text: &str) -> String {
+    let suits = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let name: String =
+        text.chars().take(NAME_BYTES_MAX / 2).map(|c| if suits(c) { c } else { '-' }).collect();
+    if name == text { name } else { format!("{name}:{:016x}", digest(text)) }
+}
+
 /// FNV-1a, 64 bits. It must stay the same in every version, and need not resist attacks.
 fn digest(text: &str) -> u64 {
     text.bytes()

@@ -63,6 +63,9 @@ pub struct ExportStatus {
     /// volume; `dead` if the process has died.
     #[serde(default = "serving")]
     pub state: String,
+    /// `waiting` on the destination of a migration, `serving`, or `lost`; `None` if an older nebd does not report this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub turn: Option<String>,
     /// Its version.
     pub version: String,
     /// Whether the process is running, which then holds a lock on the file.
@@ -74,6 +77,16 @@ pub struct ExportStatus {
 }
 
 impl ExportStatus {
+    /// Whether it is the destination of a migration, and has not taken over yet.
+    pub fn waits(&self) -> bool {
+        self.turn.as_deref() == Some("waiting")
+    }
+
+    /// Whether another gateway has taken its volume.
+    pub fn is_lost(&self) -> bool {
+        self.state == "failing" || self.turn.as_deref() == Some("lost")
+    }
+
     /// Where NBD clients connect.
     pub fn nbd_addresses(&self) -> impl Iterator<Item = NbdAddress> {
         self.sockets.iter().filter_map(|uri| NbdAddress::of_uri(uri))
@@ -153,8 +166,8 @@ fn serving() -> String {
     "serving".into()
 }
 
-/// Whether a nebd has locked the status file of an export that does not serve yet, because it waits for its gateway or for the volume.
-pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
+/// The status file of an export.
+fn path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
     // nebd uses the same names.
     let ending = match kind {
         Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => "+.json",
@@ -162,8 +175,32 @@ pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
         Kind::Vhost => ".vhost.json",
         Kind::Device => ".nbdev.json",
     };
-    let path = runtime_dir.join("nebd").join(volume.replace('/', "+") + ending);
-    File::open(path)
+    runtime_dir.join("nebd").join(volume.replace('/', "+") + ending)
+}
+
+/// The file from which a nebd with `--migrate` continues the migration of one that has died.
+pub fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
+    path(runtime_dir, kind, volume).with_extension("turn")
+}
+
+/// Removes that file. No nebd may run for the export.
+///
+/// # Errors
+/// Those of the file system.
+pub fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
+    use std::io::ErrorKind::{InvalidFilename, NotFound};
+    let path = turn_path(runtime_dir, kind, volume);
+    match std::fs::remove_file(&path) {
+        Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => Ok(()),
+        outcome => {
+            outcome.with_context(|| format!("can not remove the turn of an export: path={}", path.display()))
+        }
+    }
+}
+
+/// Whether a nebd has locked the status file of an export that does not serve yet, because it waits for its gateway or for the volume.
+pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
+    File::open(path(runtime_dir, kind, volume))
         .is_ok_and(|file| file.metadata().is_ok_and(|status| status.len() == 0) && is_locked(&file))
 }
 

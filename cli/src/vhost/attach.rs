@@ -64,7 +64,7 @@ pub fn memory_xml() -> String {
 }
 
 /// Text as an XML attribute in single quotes.
-fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
 }
 

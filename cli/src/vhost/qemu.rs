@@ -1,6 +1,6 @@
 //! Finds the version of this host's QEMU, because the option for reconnecting has changed.
 //!
-//! Called by `vhost`. Sources: QEMU's lists of deprecated and of removed features.
+//! Called by `vhost`, and by `libvirt` to ask virsh. Sources: QEMU's lists of deprecated and of removed features.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Other names of the program in distributions, besides `qemu-system-…`.
 const PROGRAMS: [&str; 3] = ["kvm", "qemu-kvm", "/usr/libexec/qemu-kvm"];
 /// Longest wait for QEMU's version. QEMU needs about 50 ms, and the user waits.
-const LIMIT: Duration = Duration::from_secs(2);
+pub const LIMIT: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 /// A version of QEMU: major and minor.
@@ -32,6 +32,11 @@ pub fn reconnect(version: Option<Version>) -> &'static str {
 }
 
 fn version_of(command: &mut Command, limit: Duration) -> Option<Version> {
+    parse(&output_of(command, limit)?)
+}
+
+/// The few lines that a program prints; `None` if it is missing, or has not ended after `limit`.
+pub fn output_of(command: &mut Command, limit: Duration) -> Option<String> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     let deadline = Instant::now() + limit;
     // The output is short enough for the pipe's buffer.
@@ -45,12 +50,16 @@ fn version_of(command: &mut Command, limit: Duration) -> Option<Version> {
     }
     let mut said = String::new();
     child.stdout.take()?.read_to_string(&mut said).ok()?;
-    parse(&said)
+    Some(said)
 }
 
 /// Parses `QEMU emulator version 7.2.22 (Debian …)`.
 fn parse(said: &str) -> Option<Version> {
-    let (_, version) = said.split_once("version ")?;
+    numbers(said.split_once("version ")?.1)
+}
+
+/// Parses `7.2.22`.
+pub fn numbers(version: &str) -> Option<Version> {
     let mut numbers = version.split(|c: char| !c.is_ascii_digit()).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }

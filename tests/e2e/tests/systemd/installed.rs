@@ -5,10 +5,11 @@ use anyhow::{Context, ensure};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const UNITS: [&str; 7] = [
+const UNITS: [&str; 8] = [
     "spline-gateway.socket",
     "spline-gateway.service",
     "spline-nebd@vm.service",
+    "spline-export@disk0.nbd.service",
     "spline-chunkserver@disk0.service",
     "spline-mds.service",
     "spline-worker.service",

@@ -1,0 +1,152 @@
+//! `spline libvirt …`: starts and stops the exports of a domain, and takes its volumes over after a migration.
+//!
+//! Called by `main`, which libvirt runs through `libvirt/hook`. The destination of a migration sees the operations `migrate`, `prepare`,
+//! `start` and `started`, all before the guest moves. Both hosts see `release` when their QEMU has ended, for whatever reason. A hook
+//! must not call libvirt, which waits for it, and must print nothing, because libvirt would take that for new XML. Source: libvirt's
+//! "Hooks for specific system management". Must not know how an export's process is run.
+
+mod disks;
+mod follow;
+pub mod print;
+mod tags;
+
+use crate::args::GatewayAddress;
+use crate::exit::Refused;
+use crate::export::command::{Host, RuntimeDir};
+use crate::export::{self, managed};
+use crate::nebd::{files, status};
+use crate::output::Output;
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use disks::Disk;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Longest time from `migrate` to `prepare`, which libvirt calls within one request. It may give up in between without telling. A later
+/// start of the domain must not count as a migration, because it would take the volumes from the guest that still runs on the source.
+const PREPARE_LIMIT: Duration = Duration::from_secs(10);
+
+/// Commands that libvirt runs.
+#[derive(Subcommand, Debug)]
+pub enum LibvirtCommand {
+    /// Start or stop the exports of a domain, whose XML is on standard input. Only for disks from `vhost xml --hook` and `nbd xml --hook`
+    #[command(after_help = "Example:\n  virsh dumpxml web | spline libvirt hook web release")]
+    Hook(Hook),
+    /// Wait until a domain has arrived on this host, then take its volumes over. The hook starts this
+    #[command(after_help = "Example:\n  spline libvirt follow web disk0 disk1")]
+    Follow {
+        /// The domain
+        domain: String,
+        /// Its volumes
+        #[arg(required = true)]
+        volumes: Vec<String>,
+        /// Where to ask.
+        #[command(flatten)]
+        at: GatewayAddress,
+        /// Where the exports are.
+        #[command(flatten)]
+        dir: RuntimeDir,
+    },
+}
+
+/// A call of the hook.
+#[derive(Args, Debug)]
+pub struct Hook {
+    /// The domain
+    domain: String,
+    /// What libvirt does with it, such as prepare, migrate or release
+    operation: String,
+    #[command(flatten)]
+    host: Host,
+    #[command(flatten)]
+    at: GatewayAddress,
+}
+
+/// Carries out one command.
+///
+/// # Errors
+/// Why an export is not started, stopped or taken over.
+pub fn run(command: LibvirtCommand, output: Output) -> anyhow::Result<()> {
+    match command {
+        LibvirtCommand::Hook(hook) => hook.run(),
+        LibvirtCommand::Follow { domain, volumes, at, dir } => {
+            crate::block_on(follow::run(&domain, &volumes, &at, &dir.runtime_dir, output))
+        }
+    }
+}
+
+impl Hook {
+    fn run(&self) -> anyhow::Result<()> {
+        let xml = std::io::read_to_string(std::io::stdin()).context("can not read the domain's XML")?;
+        let disks = disks::of_domain(&xml, &std::path::absolute(self.runtime_dir())?)?;
+        if disks.is_empty() {
+            return Ok(());
+        }
+        match self.operation.as_str() {
+            "migrate" => Ok(std::fs::write(self.file("incoming")?, &self.domain)?),
+            "restore" => self.take_note().map(drop),
+            "prepare" => self.prepare(&disks),
+            "started" | "reconnect" => self.follow(&disks),
+            "release" => self.release(&disks),
+            _ => Ok(()),
+        }
+    }
+
+    fn runtime_dir(&self) -> &Path {
+        &self.host.dir.runtime_dir
+    }
+
+    fn file(&self, ending: &str) -> anyhow::Result<PathBuf> {
+        Ok(managed::own_dir(self.runtime_dir())?.join(format!("{}.{ending}", files::plain(&self.domain))))
+    }
+
+    /// Removes the note of `migrate`. Returns whether there was a fresh one.
+    fn take_note(&self) -> anyhow::Result<bool> {
+        let path = self.file("incoming")?;
+        let Ok(note) = path.metadata() else { return Ok(false) };
+        std::fs::remove_file(path)?;
+        Ok(note.modified()?.elapsed().is_ok_and(|age| age < PREPARE_LIMIT))
+    }
+
+    /// If this fails, libvirt calls `release`.
+    fn prepare(&self, disks: &[Disk]) -> anyhow::Result<()> {
+        let is_incoming = self.take_note()?;
+        for disk in disks {
+            let spec =
+                export::spec(self.host.export(&disk.volume, disk.read_only), disk.listen(), is_incoming)?;
+            managed::start(&spec, managed::Guest::New)?;
+        }
+        Ok(())
+    }
+
+    fn follow(&self, disks: &[Disk]) -> anyhow::Result<()> {
+        let is_incoming =
+            |disk: &&Disk| status::turn_path(self.runtime_dir(), disk.kind, &disk.volume).exists();
+        let incoming: Vec<_> = disks.iter().filter(is_incoming).map(|disk| disk.volume.as_str()).collect();
+        if incoming.is_empty() {
+            return Ok(());
+        }
+        follow::spawn(&self.domain, &incoming, &self.at, self.runtime_dir(), &self.file("log")?)
+    }
+
+    /// Stops all exports that it can, and returns the first error.
+    fn release(&self, disks: &[Disk]) -> anyhow::Result<()> {
+        let mut outcome = self.take_note().map(drop);
+        for disk in disks {
+            outcome = outcome.and(self.stop(disk));
+        }
+        outcome
+    }
+
+    /// Leaves an export alone that somebody else has started, or that another domain uses.
+    fn stop(&self, disk: &Disk) -> anyhow::Result<()> {
+        let found = managed::found(disk.kind, &disk.volume, self.runtime_dir())?;
+        if found.is_some_and(|export| !export.listens_at(&disk.socket)) {
+            return Ok(());
+        }
+        match managed::stop(disk.kind, &disk.volume, self.runtime_dir(), false) {
+            Err(error) if matches!(error.downcast_ref(), Some(Refused::InUse(_))) => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+}
