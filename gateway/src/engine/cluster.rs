@@ -86,10 +86,8 @@ impl Cluster {
     async fn take_over(&self, name: &VolumeName, options: OpenOptions) -> Result<Arc<dyn Engine>, OpenError> {
         let opened = self.client.take_over(name, &self.gateway, options).await.map_err(refused)?;
         let session = self.session(name, &opened)?;
-        if !opened.given_back {
-            fencing::fence_off_source(&session).await?;
-        }
-        Ok(self.engine(session, !opened.given_back))
+        let is_alone = !opened.given_back && fencing::fence_off_source(&session, options.force).await?;
+        Ok(self.engine(session, is_alone))
     }
 
     async fn open_alone(

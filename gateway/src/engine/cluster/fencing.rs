@@ -46,19 +46,20 @@ pub(super) fn fence_off_older_meanwhile(session: &ClusterSession) {
 /// # Errors
 /// `Unavailable` while copysets do not answer, `Held` if another gateway has opened the volume meanwhile.
 pub(super) async fn fence_off_older(session: &ClusterSession, force: bool) -> Result<bool, OpenError> {
-    match session.client.fence_off_older(LIMIT).await {
+    judge(session, session.client.fence_off_older(LIMIT).await, force)
+}
+
+/// As [`fence_off_older`], for the source of a migration.
+pub(super) async fn fence_off_source(session: &ClusterSession, force: bool) -> Result<bool, OpenError> {
+    judge(session, session.client.fence_off_source(LIMIT).await, force)
+}
+
+fn judge(session: &ClusterSession, fenced: Result<(), NotFenced>, force: bool) -> Result<bool, OpenError> {
+    match fenced {
         Ok(()) => Ok(true),
         Err(NotFenced::Silent(_)) if force => Ok(false),
         Err(why) => Err(refused(session, why)),
     }
-}
-
-/// Shuts the source of a migration out.
-///
-/// # Errors
-/// As [`fence_off_older`].
-pub(super) async fn fence_off_source(session: &ClusterSession) -> Result<(), OpenError> {
-    session.client.fence_off_source(LIMIT).await.map_err(|why| refused(session, why))
 }
 
 fn refused(session: &ClusterSession, why: NotFenced) -> OpenError {
