@@ -116,3 +116,12 @@ fn a_copyset_is_known_by_one_of_its_chunks() {
     let indexes: Vec<_> = all.iter().map(|(copyset, chunk)| (copyset.get(), chunk.index.get())).collect();
     assert_eq!(indexes, [(5, 0), (6, 1), (7, 129)]);
 }
+
+#[test]
+fn the_turns_of_a_segment_leave_no_copyset_out() {
+    let mut copysets: Vec<_> = (0..64).map(|chunk| CopysetId::new(chunk % 3)).collect();
+    assert_eq!(turns(&copysets), &copysets[..3]);
+    copysets[63] = CopysetId::new(9);
+    assert_eq!(turns(&copysets), copysets);
+    assert_eq!(turns(&[]), []);
+}

@@ -202,3 +202,13 @@ async fn changes_include_what_shows_through() {
     assert_eq!(reader.changes(Some(Era::FIRST)).await, Ok(list(&[(0, 1, 254), (1, 0, 3), (3, 4, 6)])));
     assert_eq!(reader.changes(None).await, Ok(list(&[(0, 254, 254), (1, 3, 3), (3, 6, 6)])));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_without_a_session_never_trusts_the_cover_of_a_clone() {
+    let (cluster, source) = clone_over(SET).await;
+    let reader = Arc::into_inner(cluster.session(CLONE, &source.layers)).unwrap();
+    let reader = reader.of(VolumeId::new(CLONE), spline_types::Epoch::new(0), Era::FIRST);
+    assert_eq!(reader.read(0, 1).await, Ok(vec![1]));
+    source.write(0, 4096, 2).await.unwrap();
+    assert_eq!(reader.read(0, 1).await, Ok(vec![2]));
+}

@@ -1,6 +1,7 @@
-//! Snapshots and clones. The tests play gateways and one chunkserver. `cuts` has the cases of the cut.
+//! Snapshots and clones. The tests play gateways and one chunkserver. `cuts` has the cases of the cut, `takeovers` those of migrations.
 
 mod cuts;
+mod takeovers;
 
 use super::{GIB, LIMIT, config, leads};
 use pb::era_order::Order;
@@ -55,6 +56,7 @@ impl Lab {
             lab.create(name, false).await.unwrap();
         }
         refused(lab.cut("a@s").await, Code::FailedPrecondition, "spline cluster upgrade");
+        refused(lab.wait("h", None).await, Code::FailedPrecondition, "a migration needs a newer level");
         cluster.upgrade(pb::UpgradeClusterRequest::default()).await.unwrap();
         lab
     }

@@ -1,1 +1,3 @@
 //! An export waits for a volume that another gateway has, and takes it over.
+
+mod cluster;

@@ -1,0 +1,205 @@
+//! What only volumes of the cluster have: segments, layers, snapshots, leases and copysets. The cases share a cluster, each with its own
+//! volume.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::{Cluster, Export, Host, metrics, ports, wait_until};
+use std::net::SocketAddr;
+
+const BLOCK: u64 = 4096;
+const CHUNK: u64 = 16 << 20;
+const GIB: u64 = 1 << 30;
+/// The session is over.
+const ESHUTDOWN: u32 = 108;
+
+/// An export and its client.
+struct Disk {
+    client: Connection,
+    export: Export,
+}
+
+impl Disk {
+    fn of(export: Export) -> Result<Self> {
+        Ok(Self { client: Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, export })
+    }
+
+    fn write(&mut self, at: u64, byte: u8) -> Result<()> {
+        self.client.succeed(Kind::Write, at, BLOCK as u32, &[byte; BLOCK as usize]).map(drop)
+    }
+
+    fn has(&mut self, blocks: &[(u64, u8)]) -> Result<()> {
+        for &(at, byte) in blocks {
+            let read = self.client.succeed(Kind::Read, at, BLOCK as u32, &[])?;
+            ensure!(
+                read == [byte; BLOCK as usize],
+                "volume={} offset={at} expected={byte} found={}",
+                self.export.volume,
+                read[0]
+            );
+        }
+        Ok(())
+    }
+
+    fn is_fenced(&mut self, at: u64) -> Result<()> {
+        let (errno, _) = self.client.call(Kind::Write, at, BLOCK as u32, &[99; BLOCK as usize])?;
+        ensure!(errno == ESHUTDOWN, "volume={} errno={errno}", self.export.volume);
+        Ok(())
+    }
+
+    fn end(mut self) -> Result<()> {
+        self.client.close()?;
+        self.export.nebd.terminate(RECOVERY_LIMIT).map(drop)
+    }
+}
+
+/// The cluster's own gateway is the source, `host` the destination.
+struct Lab {
+    host: Host,
+    metrics: SocketAddr,
+    cluster: Cluster,
+}
+
+impl Lab {
+    fn start() -> Result<Self> {
+        let (cluster, metrics) = (Cluster::start()?.upgraded()?, ports::free(1)?[0]);
+        Ok(Self {
+            host: Host::of(&cluster, "b", &format!("metrics_listen = \"{metrics}\"\n"))?,
+            metrics,
+            cluster,
+        })
+    }
+
+    fn run(&self, line: &str) -> Result<Value> {
+        self.cluster.spline(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    fn source(&self, volume: &str) -> Result<Disk> {
+        Disk::of(self.cluster.export(volume, false)?)
+    }
+
+    fn destination(&self, volume: &str) -> Result<Disk> {
+        Disk::of(self.host.nbd(volume, &["--migrate"])?)
+    }
+
+    fn holder(&self, volume: &str) -> Result<Value> {
+        Ok(self.run(&format!("volume info {volume}"))?["session"]["gateway"].take())
+    }
+
+    fn segments_sizes_limits_and_snapshots(&self) -> Result<()> {
+        self.run("volume create vm 2G")?;
+        let (mut source, mut waiting) = (self.source("vm")?, self.destination("vm")?);
+        waiting.has(&[(0, 0), (GIB, 0)])?;
+        source.write(GIB, 1)?;
+        waiting.has(&[(GIB, 1)])?;
+        self.run("snapshot create vm@a")?;
+        source.write(GIB, 2)?;
+        waiting.has(&[(GIB, 2)])?;
+
+        self.run("volume resize vm 3G")?;
+        self.run("volume set vm iops=5000")?;
+        waiting.client = wait_until("the new size and limit", RECOVERY_LIMIT, || {
+            let client = Connection::open(&waiting.export.socket, "vm", RECOVERY_LIMIT)?;
+            let limit = metrics::sum(self.metrics, "spline_gateway_volume_iops_limit")? as u64;
+            Ok(((client.size(), limit) == (3 * GIB, 5000)).then_some(client))
+        })?;
+        self.run("snapshot create vm@b")?;
+        ensure!(self.holder("vm")? == "gateway");
+
+        waiting.write(GIB, 3)?;
+        source.is_fenced(GIB + CHUNK)?;
+        ensure!(
+            metrics::sum(self.metrics, "spline_client_fence_seconds_count")? >= 1.0,
+            "the write has not waited for the fence"
+        );
+        waiting.write(2 * GIB, 4)?;
+        waiting.has(&[(GIB, 3), (GIB + CHUNK, 0), (2 * GIB, 4)])?;
+        self.source("vm@a")?.has(&[(GIB, 1)])?;
+        self.source("vm@b")?.has(&[(GIB, 2)])
+    }
+
+    /// The volume begins with four blocks of ones, which lie in its layer.
+    fn layered(&self, volume: &str, meanwhile: &[&str]) -> Result<()> {
+        let (mut source, mut waiting) = (self.source(volume)?, self.destination(volume)?);
+        waiting.has(&[(0, 1), (BLOCK, 1)])?;
+        source.write(0, 2)?;
+        waiting.has(&[(0, 2), (BLOCK, 1)])?;
+        meanwhile.iter().try_for_each(|line| self.run(line).map(drop))?;
+        waiting.has(&[(0, 2), (BLOCK, 1)])?;
+        source.write(BLOCK, 3)?;
+        waiting.write(2 * BLOCK, 4)?;
+        source.is_fenced(3 * BLOCK)?;
+        waiting.has(&[(0, 2), (BLOCK, 3), (2 * BLOCK, 4), (3 * BLOCK, 1)])
+    }
+
+    fn clones_and_restores(&self) -> Result<()> {
+        let _worker = self.cluster.start_worker("")?;
+        self.cluster.add_store("local")?;
+        self.run("volume create base 1M")?;
+        // Nobody has ever had this volume.
+        let mut base = self.destination("base")?;
+        base.has(&[(0, 0)])?;
+        (0..4).try_for_each(|block| base.write(block * BLOCK, 1))?;
+        base.end()?;
+        let backup = self.run("backup create base")?;
+        self.run(&format!("backup restore {} lazy --lazy", backup["id"].as_str().context("id")?))?;
+        self.layered("lazy", &[])?;
+        self.run("clone base copy")?;
+        self.layered("copy", &["flatten copy", "volume rm base --snapshots delete --yes"])
+    }
+
+    fn leases(&self) -> Result<()> {
+        self.run("volume create idle 1M")?;
+        let waiting = self.destination("idle")?;
+        let said = format!("{:#}", self.run("volume rm idle --yes").err().context("was deleted")?);
+        ensure!(said.contains("destination of a migration"), "{said}");
+        waiting.end()?;
+        self.run("volume rm idle --yes")?;
+
+        self.run("volume create forced 1M")?;
+        let mut waiting = self.destination("forced")?;
+        let mut third =
+            Disk::of(Export::start_by_force(self.cluster.dir(), &self.cluster.gateway_socket(), "forced")?)?;
+        third.write(0, 1)?;
+        waiting.is_fenced(0)?;
+        third.has(&[(0, 1)])
+    }
+
+    /// The destination's gateway dies when it has the session but no copyset has answered.
+    fn interrupted(&mut self) -> Result<()> {
+        self.run("volume create half 1G")?;
+        let (mut source, mut waiting) = (self.source("half")?, self.destination("half")?);
+        source.write(CHUNK, 1)?;
+        self.cluster.chunkservers.iter_mut().try_for_each(|server| server.stop())?;
+        let guest = std::thread::spawn(move || waiting.write(0, 2).map(|()| waiting));
+        wait_until(
+            "the session to move",
+            RECOVERY_LIMIT,
+            || Ok((self.holder("half")? == "b").then_some(())),
+        )?;
+        self.host.gateway.kill9()?;
+        self.cluster.chunkservers.iter_mut().try_for_each(|server| server.cont())?;
+        self.host.restart()?;
+        wait_until("the write to be answered", RECOVERY_LIMIT, || Ok(guest.is_finished().then_some(())))?;
+        let mut moved = guest.join().ok().context("panicked")??;
+        ensure!(
+            metrics::sum(self.metrics, "spline_client_fence_seconds_count")? >= 1.0,
+            "the write has not waited for the fence"
+        );
+        source.is_fenced(CHUNK)?;
+        moved.has(&[(0, 2), (CHUNK, 1)])
+    }
+}
+
+#[test]
+fn a_waiting_export_follows_all_that_happens_to_its_volume() -> Result<()> {
+    let mut lab = Lab::start()?;
+    let mut cases = || {
+        lab.segments_sizes_limits_and_snapshots().context("segments, sizes, limits and snapshots")?;
+        lab.clones_and_restores().context("clones and restores")?;
+        lab.leases().context("leases")?;
+        lab.interrupted().context("interrupted")
+    };
+    cases().with_context(|| lab.host.gateway.log_tail())
+}
