@@ -1,3 +1,4 @@
 //! An export waits for a volume that another gateway has, and takes it over.
 
 mod cluster;
+mod turns;
