@@ -147,8 +147,8 @@ impl Takeover {
                  to begin a new migration",
                 self.path.display()
             ),
-            None => "if the holder is the source of the migration on another host, this host's gateway is too old for --migrate: upgrade it, \
-                     and do not use --force".to_owned(),
+            None => "if that only says that the source has the volume, this host's gateway may be too old for --migrate: \
+                     upgrade it, and do not use --force".to_owned(),
         }
     }
 
