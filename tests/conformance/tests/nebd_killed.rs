@@ -8,10 +8,11 @@ use spline_conformance::guest::ring::{Desc, NEXT, WRITE};
 use spline_conformance::guest::{Chain, Guest, OK, PATIENCE, Piece, Setup, UNANSWERED, header, kind};
 use spline_conformance::{MIB, pattern};
 use spline_harness::vhost::Shown;
-use spline_harness::{Rig, wait_until};
+use spline_harness::{Cluster, Host, Rig, VhostExport, wait_until};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use vhost::VhostBackend;
 
 const DISK: u64 = 64 * MIB;
 
@@ -211,4 +212,69 @@ fn killed_at_random_moments() -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+fn has_turn(export: &VhostExport, turn: &str) -> anyhow::Result<()> {
+    let name = format!("spline_nebd_turn{{volume={:?},thread=\"vhost\",turn={turn:?}}}", export.volume);
+    wait_until(&name, PATIENCE, || Ok((export.metric(&name)? > 0.0).then_some(())))
+}
+
+#[test]
+fn the_destination_of_a_migration_keeps_its_turn() -> anyhow::Result<()> {
+    keeps_its_turn(&Rig::file()?).context("engine=file")?;
+    keeps_its_turn(&Rig::Cluster(Box::new(Cluster::start()?.upgraded()?))).context("engine=cluster")
+}
+
+fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
+    let volume = rig.create("disk", DISK)?;
+    let host = |name| match rig {
+        Rig::Cluster(cluster) => Host::of(cluster, name, ""),
+        Rig::File { .. } => {
+            let (dir, records) = (rig.dir(), rig.dir().join("records"));
+            std::fs::create_dir_all(&records)?;
+            let config = format!(
+                "mds = []\nfile_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
+            );
+            Host::start(dir, name, &config)
+        }
+    };
+    let (a, b) = (host("a")?, host("b")?);
+    let mut source = a.vhost(&volume, &[])?;
+    let mut destination = b.vhost(&volume, &["--migrate"])?;
+    let restart = |export: &mut VhostExport| export.nebd.restart().and_then(|()| export.wait_until_serving());
+    restart(&mut destination)?;
+    has_turn(&destination, "waiting")?;
+    let mut guest = Guest::started(&source.socket, Setup { queues: 2, ..setup() })?;
+    guest.write(0, &[1; 512])?;
+    (0..2).try_for_each(|queue| guest.frontend.get_vring_base(queue).map(drop))?;
+    guest.inflight = None;
+    guest.reconnect(&destination.socket)?;
+    ensure!(guest.read(0, 512)? == [1; 512]);
+    for queue in [1, 0] {
+        let pieces = [Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![2; 512]), Piece::In(1)];
+        ensure!(guest.status(queue, &pieces)? == OK, "queue={queue}");
+    }
+    has_turn(&destination, "serving")?;
+    has_turn(&source, "lost")?;
+    ensure!(source.nebd.terminate(PATIENCE)?.success());
+    let said = source.nebd.log()? + &destination.nebd.log()?;
+    ensure!(
+        !said.lines().any(|line| line.contains("ERROR") || (line.contains("WARN") && line.contains("link"))),
+        "{said}"
+    );
+
+    restart(&mut destination)?;
+    has_turn(&destination, "serving")?;
+    guest.reconnect(&destination.socket)?;
+    guest.write(0, &[3; 512])?;
+
+    let later = a.vhost(&volume, &["--migrate"])?;
+    let mut moved = Guest::usual(&later.socket)?;
+    moved.write(0, &[4; 512])?;
+    // A gateway that has not heard of the loss yet would accept the next nebd, and fence it a moment later.
+    has_turn(&destination, "lost")?;
+    destination.nebd.restart()?;
+    ensure!(!destination.nebd.wait_for_end(PATIENCE)?.success());
+    ensure!(destination.nebd.log()?.contains("the volume has moved on"), "{}", destination.nebd.log_tail());
+    moved.write(0, &[5; 512])
 }
