@@ -1,7 +1,7 @@
 # make demo     runs a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
 # make check    does the same, but writes, reads back, verifies and stops
 # make test     checks formatting and lints and runs all tests; as root it installs the tools that they use
-# make deb      builds a Debian package
+# make deb      builds a Debian package, and one with the plugin for Proxmox VE
 # make build && sudo make install
 #               installs binaries, systemd units and example configuration; DESTDIR= and PREFIX= as usual
 CARGO ?= cargo
@@ -25,7 +25,7 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio nbdkit:nbdkit \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common \
 	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container \
-	prometheus:prometheus promtool:prometheus tmux:tmux
+	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl
 # The S3 server of the tests has no Debian package. It is built once; later versions need a newer Rust.
 S3S_FS = s3s-fs --version 0.14.1 --features binary
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools

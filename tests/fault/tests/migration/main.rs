@@ -1,4 +1,5 @@
 //! An export waits for a volume that another gateway has, and takes it over.
 
 mod cluster;
+mod proxmox;
 mod turns;
