@@ -90,7 +90,7 @@ pub enum Command {
     /// What libvirt runs to give its domains their disks
     #[command(
         subcommand,
-        after_help = "Example:\n  ln -s /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
+        after_help = "Example:\n  install -D /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
     )]
     Libvirt(crate::libvirt::LibvirtCommand),
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade

@@ -14,17 +14,19 @@ use crate::args::GatewayAddress;
 use crate::exit::Refused;
 use crate::export::command::{Host, RuntimeDir};
 use crate::export::{self, managed};
-use crate::nebd::{files, status};
+use crate::nebd::{LOOK_EVERY, files, last_words, status};
 use crate::output::Output;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use disks::Disk;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Longest time from `migrate` to `prepare`, which libvirt calls within one request. It may give up in between without telling. A later
 /// start of the domain must not count as a migration, because it would take the volumes from the guest that still runs on the source.
 const PREPARE_LIMIT: Duration = Duration::from_secs(10);
+/// Longest wait of the source for the takeover, of which its gateway learns within two seconds. libvirt waits meanwhile.
+const TAKEOVER_LIMIT: Duration = Duration::from_secs(10);
 
 /// Commands that libvirt runs.
 #[derive(Subcommand, Debug)]
@@ -56,6 +58,9 @@ pub struct Hook {
     domain: String,
     /// What libvirt does with it, such as prepare, migrate or release
     operation: String,
+    /// Directory of libvirt's logs of domains, which tell why a domain has ended
+    #[arg(long, env = "SPLINE_LIBVIRT_LOGS", default_value = "/var/log/libvirt/qemu", value_name = "DIR")]
+    logs: PathBuf,
     #[command(flatten)]
     host: Host,
     #[command(flatten)]
@@ -132,10 +137,32 @@ impl Hook {
     /// Stops all exports that it can, and returns the first error.
     fn release(&self, disks: &[Disk]) -> anyhow::Result<()> {
         let mut outcome = self.take_note().map(drop);
+        if self.has_migrated() {
+            self.wait_for_takeover(disks);
+        }
         for disk in disks {
             outcome = outcome.and(self.stop(disk));
         }
         outcome
+    }
+
+    /// Older versions of libvirt tell a hook no reason, but log it before they call the hook.
+    fn has_migrated(&self) -> bool {
+        let log = last_words::tail(&self.logs.join(format!("{}.log", self.domain)), 0);
+        log.rsplit_once("shutting down, reason=").is_some_and(|(_, reason)| reason.starts_with("migrated"))
+    }
+
+    /// Keeps the volumes until the destination has them, so that no third host gets them in between. It also keeps `virsh migrate` from
+    /// returning: the destination of a further migration would wait for this host's session, and be refused when its guest runs.
+    fn wait_for_takeover(&self, disks: &[Disk]) {
+        let deadline = Instant::now() + TAKEOVER_LIMIT;
+        let is_here = |disk: &Disk| {
+            let found = managed::found(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
+            found.is_some_and(|export| export.alive && export.read_only != Some(true) && !export.is_lost())
+        };
+        while disks.iter().any(is_here) && Instant::now() < deadline {
+            std::thread::sleep(LOOK_EVERY);
+        }
     }
 
     /// Leaves an export alone that somebody else has started, or that another domain uses.

@@ -41,6 +41,9 @@ pub enum ExportCommand {
         /// The volume
         #[arg(value_parser = value::exported)]
         volume: String,
+        /// Do not wait for the source to give the volume up; only if its host is switched off
+        #[arg(long)]
+        force: bool,
         /// Where to ask.
         #[command(flatten)]
         at: GatewayAddress,
@@ -158,8 +161,8 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
             let what = if stopped { "export stopped" } else { "not exported" };
             output.print(&Stopped { volume, stopped }, |told| format!("{what}: volume={}", told.volume))
         }
-        ExportCommand::TakeOver { volume, at, dir } => {
-            crate::block_on(take_over::run(&volume, &at, &dir.runtime_dir, output))
+        ExportCommand::TakeOver { volume, force, at, dir } => {
+            crate::block_on(take_over::run(&volume, force, &at, &dir.runtime_dir, output))
         }
         ExportCommand::Ls(RuntimeDir { runtime_dir }) => {
             let mut found = status::read_every(&runtime_dir)?;

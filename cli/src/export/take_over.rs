@@ -20,13 +20,14 @@ const TRY_EVERY: Duration = Duration::from_millis(200);
 /// If no export waits here, a third host has the volume, or the gateway does not succeed in time.
 pub async fn run(
     volume: &str,
+    force: bool,
     at: &GatewayAddress,
     runtime_dir: &Path,
     output: Output,
 ) -> anyhow::Result<()> {
     let (admin, deadline) = (Admin::connect(&at.admin).await?, Instant::now() + LIMIT);
     let taken = loop {
-        match admin.take_over(volume).await {
+        match admin.take_over(volume, force).await {
             Err(error) if error.is::<TryAgain>() && Instant::now() < deadline => {
                 tokio::time::sleep(TRY_EVERY).await
             }

@@ -172,10 +172,11 @@ impl Admin {
     ///
     /// # Errors
     /// [`Refused`], [`TryAgain`], or what else the gateway says.
-    pub async fn take_over(&self, volume: &str) -> anyhow::Result<TakenOver> {
+    pub async fn take_over(&self, volume: &str, force: bool) -> anyhow::Result<TakenOver> {
         let (mut client, volume) = (self.client.clone(), volume.to_owned());
         let reply =
-            timeout(TAKE_OVER_LIMIT, client.take_over(pb::TakeOverRequest { volume: volume.clone() })).await;
+            timeout(TAKE_OVER_LIMIT, client.take_over(pb::TakeOverRequest { volume: volume.clone(), force }))
+                .await;
         let reply = reply.unwrap_or_else(|_| Err(Status::unavailable("gateway does not answer")));
         if let Err(status) = &reply {
             let message = status.message().to_owned();

@@ -59,7 +59,7 @@ pub(super) async fn run(
         let state = state(domain);
         if state.as_deref().is_some_and(has_arrived) {
             for volume in std::mem::take(&mut left) {
-                match take_over::run(&volume, at, runtime_dir, output).await {
+                match take_over::run(&volume, false, at, runtime_dir, output).await {
                     Ok(()) => {}
                     Err(error) if matches!(error.downcast_ref(), Some(Refused::InUse(_))) => {
                         outcome = Err(error)
