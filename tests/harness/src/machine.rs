@@ -66,11 +66,23 @@ impl Machine {
     /// # Errors
     /// If its root file system can not be made.
     pub fn new() -> anyhow::Result<Self> {
+        Self::of(&root::PLAIN)
+    }
+
+    /// Like [`Machine::new`], with libvirt and QEMU.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn with_libvirt() -> anyhow::Result<Self> {
+        Self::of(&root::LIBVIRT)
+    }
+
+    fn of(recipe: &root::Recipe) -> anyhow::Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "a machine with systemd needs root: run the tests as root"
         );
-        let base = root::find()?;
+        let base = root::find(recipe)?;
         let dir = tempfile::Builder::new().prefix("spline-machine-").tempdir()?;
         for part in ["upper", "work", "merged"] {
             std::fs::create_dir(dir.path().join(part))?;
@@ -141,9 +153,14 @@ impl Machine {
         Ok(groups)
     }
 
+    /// The process id of its systemd, which stands for its namespaces; 0 while it is off.
+    pub fn leader(&self) -> u32 {
+        self.running.as_ref().map_or(0, |running| running.leader)
+    }
+
     /// A command that runs in the machine as root.
     pub fn command(&self, program: &str) -> Command {
-        let leader = self.running.as_ref().map_or(0, |running| running.leader);
+        let leader = self.leader();
         let mut command = Command::new("nsenter");
         let target = format!("--target={leader}");
         let spaces = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd"];
@@ -233,7 +250,7 @@ impl Machine {
         }
         std::fs::write(group.join("memory.limit_in_bytes"), STARVING)?;
         // Enter only the process namespace, in which the process has the id that systemd reports.
-        let leader = self.running.as_ref().map_or(0, |running| running.leader);
+        let leader = self.leader();
         let mut command = Command::new("nsenter");
         command.arg(format!("--target={leader}")).args([
             "--pid",
@@ -249,7 +266,7 @@ impl Machine {
 
     /// A path in the machine, as the test can open it. Works for sockets too, until the machine is off.
     pub fn path(&self, path: &str) -> PathBuf {
-        let leader = self.running.as_ref().map_or(0, |running| running.leader);
+        let leader = self.leader();
         PathBuf::from(format!("/proc/{leader}/root{path}"))
     }
 

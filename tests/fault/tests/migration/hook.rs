@@ -1,0 +1,153 @@
+//! `libvirt/hook`, called in libvirt's order, and `spline export`. A script plays virsh; tests/e2e/tests/libvirt has the real one.
+
+use anyhow::{Context, ensure};
+use serde_json::Value;
+use spline_harness::nbd::Connection;
+use spline_harness::{Host, binaries, tempdir, tool, wait_until};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const HOOK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../libvirt/hook");
+const DEFINE: &str = r#"
+printf '#!/bin/sh\ncd %s; cat state; echo >>asked\n' "$PWD" >virsh
+chmod +x virsh
+echo 'paused (migrating)' >state
+echo "<domain><devices>$(spline vhost xml $ROOT --hook)$(spline nbd xml $DATA --hook)</devices></domain>" >web.xml
+"#;
+
+/// A host with a domain whose disks are the volumes `$ROOT` and `$DATA`. Dropping it stops their exports.
+struct Libvirt(Host);
+
+impl Libvirt {
+    fn pair(dir: &Path) -> anyhow::Result<[Self; 2]> {
+        for name in ["root", "data"] {
+            std::fs::File::create(dir.join(name))?.set_len(1 << 20)?;
+        }
+        let records = dir.join("records");
+        std::fs::create_dir(&records)?;
+        let config = format!(
+            "mds = []\nfile_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n"
+        );
+        let pair = [Self(Host::start(dir, "a", &config)?), Self(Host::start(dir, "b", &config)?)];
+        pair.iter().try_for_each(|host| host.sh(DEFINE).map(drop))?;
+        Ok(pair)
+    }
+
+    fn sh(&self, script: &str) -> anyhow::Result<String> {
+        let (dir, spline) = (&self.0.dir, binaries::find("spline")?);
+        let volume = |name| format!("file:{}", dir.with_file_name(name).display());
+        let mut command = Command::new("sh");
+        command.env(
+            "PATH",
+            format!("{}:{}:/usr/bin:/bin", dir.display(), spline.parent().context("a directory")?.display()),
+        );
+        command
+            .env("SPLINE_RUNTIME_DIR", dir)
+            .env("SPLINE_GATEWAY", &self.0.socket)
+            .env("SPLINE_GATEWAY_ADMIN", self.0.admin.to_string());
+        command
+            .env("ROOT", volume("root"))
+            .env("DATA", volume("data"))
+            .env("HOOK", HOOK)
+            .env("SPLINE_LIBVIRT_LOGS", dir);
+        tool::run(command.current_dir(dir).args(["-ec", script]))
+    }
+
+    fn hook(&self, operations: &str) -> anyhow::Result<()> {
+        let said = self.sh(&format!(
+            "for operation in {operations}; do \"$HOOK\" web $operation begin - <web.xml; done"
+        ))?;
+        ensure!(said.is_empty(), "libvirt would take this for XML: {said}");
+        Ok(())
+    }
+
+    fn export(&self, arguments: &str) -> anyhow::Result<Value> {
+        Ok(serde_json::from_str(&self.sh(&format!("spline export {arguments} --json"))?)?)
+    }
+
+    fn refuses(&self, arguments: &str, status: u8) -> anyhow::Result<()> {
+        self.sh(&format!("spline export {arguments} && exit 1; test $? = {status}")).map(drop)
+    }
+
+    fn has(&self, turns: &[&str]) -> anyhow::Result<()> {
+        wait_until("the turns of the exports", LIMIT, || {
+            let exports = self.export("ls")?;
+            let found: Vec<_> =
+                exports.as_array().context("a list")?.iter().map(|export| export["turn"].clone()).collect();
+            ensure!(found == turns, "wanted={turns:?} {exports}");
+            Ok(Some(()))
+        })
+    }
+}
+
+impl Drop for Libvirt {
+    fn drop(&mut self) {
+        let _ = self.sh("spline export stop --force $ROOT; spline export stop --force $DATA");
+    }
+}
+
+#[test]
+fn the_hook_takes_over_only_when_the_guest_has_arrived() -> anyhow::Result<()> {
+    let dir = tempdir()?;
+    let [source, destination] = Libvirt::pair(dir.path())?;
+    source.hook("prepare start started")?;
+
+    destination.hook("migrate prepare start started")?;
+    destination.sh(": >asked")?;
+    wait_until("virsh to be asked", LIMIT, || destination.sh("test $(wc -l <asked) -ge 2").map(Some))?;
+    destination.has(&["waiting"; 2])?;
+    destination.hook("stopped release")?;
+    destination.has(&[])?;
+    source.has(&["serving"; 2])?;
+
+    destination.hook("migrate prepare start started")?;
+    destination.sh("echo 'running (migrated)' >state")?;
+    source.sh("echo '2026-01-01 00:00:00.000+0000: shutting down, reason=migrated' >web.log")?;
+    source.hook("stopped release")?;
+    destination.has(&["serving"; 2])?;
+    source.has(&[])
+}
+
+#[test]
+fn a_migration_that_never_began_gives_a_later_start_no_right_to_take_over() -> anyhow::Result<()> {
+    let dir = tempdir()?;
+    let [host, _] = Libvirt::pair(dir.path())?;
+    host.hook("migrate")?;
+    host.sh("test -e export/web.incoming; touch --date '1 minute ago' export/web.incoming")?;
+    host.hook("prepare")?;
+    host.has(&["serving"; 2])
+}
+
+#[test]
+fn commands_are_repeatable_and_keep_a_lost_guest_from_its_volume() -> anyhow::Result<()> {
+    let dir = tempdir()?;
+    let [source, destination] = Libvirt::pair(dir.path())?;
+    let started = source.export("start $DATA")?;
+    ensure!(started["started"] == true && source.export("start $DATA")?["pid"] == started["pid"]);
+    source.refuses("start $DATA --read-only", 3)?;
+    destination.refuses("take-over $DATA", 4)?;
+    let guest = Connection::open(Path::new(started["socket"].as_str().context("a socket")?), "", LIMIT)?;
+    source.refuses("stop $DATA", 5)?;
+
+    destination.sh("spline nbd export $DATA --migrate; spline gateway status | grep waiting; spline nbd ls | grep waiting")?;
+    for taken in [true, false] {
+        ensure!(destination.export("take-over $DATA")?["taken"] == taken);
+    }
+    source.has(&["lost"])?;
+    source.refuses("start $DATA --migrate", 5)?;
+    drop(guest);
+    let back =
+        wait_until("the client to be gone", LIMIT, || source.export("start $DATA --migrate").map(Some))?;
+    ensure!(back["turn"] == "waiting" && source.export("take-over $DATA")?["taken"] == true, "{back}");
+
+    // A killed export must not pass its old turn on to the next migration.
+    destination.sh(&format!("kill -KILL {}", destination.export("ls")?[0]["pid"]))?;
+    wait_until("the export to be dead", LIMIT, || destination.sh("spline export ls | grep dead").map(Some))?;
+    ensure!(destination.export("start $DATA --migrate")?["turn"] == "waiting");
+    for stopped in [true, false] {
+        ensure!(destination.export("stop $DATA")?["stopped"] == stopped);
+    }
+    Ok(())
+}
