@@ -8,7 +8,7 @@ CARGO ?= cargo
 # These tests start real processes.
 PROCESS_TESTS = -p spline-conformance -p spline-fault -p spline-e2e
 # These run only in make soak.
-LONG_TESTS = --test a_day --test disks_come_and_go
+LONG_TESTS = --test a_day --test disks_come_and_go --test libvirt
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800

@@ -1,5 +1,6 @@
 //! An export waits for a volume that another gateway has, and takes it over.
 
 mod cluster;
+mod hook;
 mod proxmox;
 mod turns;
