@@ -2,7 +2,7 @@
 //!
 //! Called by the link. What nebd sends is not trusted.
 
-use super::{Links, predecessors_ended, unexpected_end};
+use super::{Ending, Links, predecessors_ended, unexpected_end};
 use crate::engine::{OpenError, Turn, Wanted};
 use crate::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
@@ -166,8 +166,13 @@ async fn lend(
     let borrows = version >= LinkVersion::V5 && hello.features & FEATURE_LEND != 0 && session.engine.lends();
     if borrows || shown.is_some() {
         membership.lent();
-        let ended = predecessors_ended(membership).await;
-        ended.map_err(|_| later("this gateway is stopping; try again".to_owned()))?;
+        match predecessors_ended(membership).await {
+            Ok(()) => {}
+            // A nebd that is refused keeps its file. Only a link can recall it.
+            Err(Ending::Lost) if shown.is_some() => {}
+            Err(Ending::Lost) => return Err(later("the file has just gone to another gateway".to_owned())),
+            Err(_) => return Err(later("this gateway is stopping; try again".to_owned())),
+        }
     }
     let too_many = || {
         later(format!(

@@ -137,3 +137,20 @@ async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
     let done = tokio::task::spawn_blocking(move || work(&on)).await;
     done.map_err(|error| OpenError::Internal(format!("can not look at a record: error={error}")))?
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shared_file_has_one_record_and_local_files_have_none() {
+        let sections = vec![SharedFiles { path: "/nfs".into(), records: "/nfs/r".into() }];
+        let shared = Shared { sections, me: Name::new("a", ""), holdings: Arc::default() };
+        let record = |path: &str| shared.place(Path::new(path)).map(|place| Some(place?.store.0));
+        assert_eq!(record("/nfs2/a"), Ok(None));
+        assert_eq!(record("/nfs/a/b"), Ok(Some("/nfs/r/a%2Fb".into())));
+        assert_eq!(record("/nfs/./a//b"), record("/nfs/a/b"));
+        assert_ne!(record("/nfs/a%2Fb"), record("/nfs/a/b"));
+        assert!(record("/nfs/a/../b").is_err() && record("/nfs/r/a").is_err());
+    }
+}

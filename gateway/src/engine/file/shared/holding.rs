@@ -21,10 +21,9 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// Time before the first look, in which the link that opened the session gets its welcome. Only then can a file be recalled.
-const FIRST_LOOK: Duration = Duration::from_millis(50);
-/// How long a close waits for the kernel to drop the descriptors of a borrower that has ended. After that the watch takes over.
-const CLOSE_LIMIT: Duration = Duration::from_millis(500);
+/// How long a close waits for the kernel to drop the descriptors of a borrower that has ended: io_uring of Linux 6.1 takes a second.
+/// After that the watch gives the file back.
+const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Ends the watch of each record. `bounded`: a record has one.
 pub(super) type Holdings = Mutex<HashMap<Store, CancellationToken>>;
@@ -78,7 +77,6 @@ impl Holding {
 
     async fn watch(self: Arc<Self>) {
         let (mut seen, mut often_until, mut told) = ((0, None), Instant::now(), None);
-        tokio::time::sleep(FIRST_LOOK).await;
         loop {
             let looked = self.step().await;
             match &looked {
