@@ -461,10 +461,12 @@ impl Link {
             LinkDown::Lost => Next::Fenced,
             LinkDown::Refused(refused) => match refused.refusal {
                 Refusal::Held | Refusal::Replaced if !first => Next::Fenced,
-                Refusal::Held | Refusal::Replaced => Next::GiveUp(match &self.takeover {
-                    Some(takeover) => format!("{why}; {}", takeover.remedy()),
-                    None => why.to_string(),
-                }),
+                Refusal::Held | Refusal::Replaced => {
+                    Next::GiveUp(match self.takeover.as_ref().and_then(|it| it.remedy(&refused.text)) {
+                        Some(remedy) => format!("{why}; {remedy}"),
+                        None => why.to_string(),
+                    })
+                }
                 Refusal::NotFound | Refusal::Version | Refusal::Internal if first => {
                     Next::GiveUp(why.to_string())
                 }

@@ -140,15 +140,18 @@ impl Takeover {
     }
 
     /// What to do if the first hello of this process is refused, because the volume is held or was replaced.
-    pub fn remedy(&self) -> String {
+    pub fn remedy(&self, refusal: &str) -> Option<String> {
         match *self.last() {
-            Some(_) => format!(
+            Some(_) => Some(format!(
                 "this export continues one that did not end cleanly, and the volume has moved on since; if its guest has ended, remove {} \
                  to begin a new migration",
                 self.path.display()
+            )),
+            // A gateway that knows of waiting never gives this advice to a destination.
+            None if refusal.contains("--force") => Some(
+                "this host's gateway is too old for --migrate: upgrade it, and do not use --force".to_owned(),
             ),
-            None => "if that only says that the source has the volume, this host's gateway may be too old for --migrate: \
-                     upgrade it, and do not use --force".to_owned(),
+            None => None,
         }
     }
 
@@ -208,6 +211,15 @@ mod tests {
         assert_eq!(hello(&open()), (resume(4), false));
         open().end();
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn only_a_gateway_that_advises_force_is_called_old() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let takeover = Takeover::open(&dir.path().join("a.turn")).expect("opens");
+        let old = takeover.remedy("volume is open on another gateway, close it there, or use --force");
+        assert!(old.expect("a remedy").contains("too old for --migrate"));
+        assert_eq!(takeover.remedy("a migration needs a newer level of the cluster"), None);
     }
 
     #[test]

@@ -74,12 +74,12 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
 }
 
 #[test]
-fn a_gateway_that_does_not_know_waiting_is_named() {
+fn a_refusal_is_passed_on_without_a_guess() {
     let place = Place::new();
     place.gateway.lock().refuse = Some(Refusal::Held);
     place.gateway.listen();
     let said = destination(&place, &mut Registry::default()).expect_err("held").to_string();
-    assert!(said.contains("too old for --migrate"), "{said}");
+    assert!(said.contains("refused as Held") && !said.contains("too old"), "{said}");
 }
 
 #[test]
