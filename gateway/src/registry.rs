@@ -206,6 +206,9 @@ impl Registry {
         if begins {
             let_others_go(&slot, caller.access).await;
         }
+        if wanted.turn == Turn::Wait && wanted.resumes.is_some() {
+            takeover::let_writer_return(&slot).await;
+        }
         let joined = self.join_slot(&slot, name, wanted, caller).await;
         if joined.is_err() {
             self.forget(name, &slot);
@@ -226,7 +229,7 @@ impl Registry {
         self: &Arc<Self>,
         slot: &Slot,
         name: &VolumeName,
-        wanted: Wanted,
+        mut wanted: Wanted,
         caller: Caller<'_>,
     ) -> Result<Membership, OpenError> {
         // Another gateway may have taken the volume without this one knowing it. A new link must not join a session that is over. A link
@@ -241,6 +244,10 @@ impl Registry {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
         self.take_turns(&mut session, &wanted).await?;
+        if wanted.turn == Turn::Take {
+            // Only a session that waits is taken over.
+            wanted.turn = Turn::Wait;
+        }
         if let Some(open) = session.as_ref() {
             // A read-only session is replaced for a writer if nobody uses it any more.
             let too_narrow = open.engine.traits().read_only && !wanted.read_only && open.links() == 0;

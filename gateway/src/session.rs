@@ -48,6 +48,8 @@ pub(crate) struct Session {
     pub(crate) in_doubt: AtomicBool,
     /// The session waits for its volume, and a request wants to change it.
     due: AtomicBool,
+    /// Cancelled when a takeover has replaced this session, which waited.
+    pub(crate) replaced: CancellationToken,
     /// Held while the volume is reopened.
     pub(crate) opening: tokio::sync::Mutex<()>,
     members: Mutex<Members>,
@@ -153,6 +155,7 @@ impl Session {
             paused,
             in_doubt,
             due: AtomicBool::new(false),
+            replaced: CancellationToken::new(),
             opening: tokio::sync::Mutex::default(),
             members,
             loans,

@@ -129,6 +129,11 @@ impl<C> Inflight<C> {
         &self.unflushed
     }
 
+    /// Whether an unanswered request modifies the volume.
+    pub fn has_changes(&self) -> bool {
+        self.places.iter().flatten().any(|entry| entry.request.op.modifies())
+    }
+
     /// Number of requests that fail if the volume is lost now.
     pub fn at_stake(&self) -> usize {
         let all = self.places.iter().flatten();

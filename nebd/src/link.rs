@@ -23,8 +23,8 @@ use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use spline_link::ring::NebdRing;
 use spline_link::{
-    Accepted, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header, Hello, LinkError, Loan,
-    Message, Mode, Refusal, Refused, Shown, Welcome, passing,
+    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header, Hello,
+    LinkError, Loan, Message, Mode, Refusal, Refused, Shown, Welcome, passing,
 };
 use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
@@ -263,11 +263,17 @@ impl Link {
         }
     }
 
-    /// Acts on deadlines: connects again, or gives up on a silent gateway.
+    /// Acts on deadlines: connects again, or gives up on a silent gateway. `has_changes` tells whether a client waits for a change.
     ///
     /// # Errors
     /// The link ended; the caller calls [`fail`](Self::fail).
-    pub fn tick(&mut self, now: Instant, poller: &Poller, token: u64) -> Result<(), LinkDown> {
+    pub fn tick(
+        &mut self,
+        now: Instant,
+        poller: &Poller,
+        token: u64,
+        has_changes: impl FnOnce() -> bool,
+    ) -> Result<(), LinkDown> {
         match self.deadline() {
             Some(deadline) if deadline <= now => {}
             _ => return Ok(()),
@@ -285,6 +291,10 @@ impl Link {
         socket::widen(socket.as_fd());
         if let Some(takeover) = &self.takeover {
             takeover.update(&mut self.hello);
+            self.hello.features &= !FEATURE_CHANGES;
+            if self.hello.features & FEATURE_WAITS != 0 && has_changes() {
+                self.hello.features |= FEATURE_CHANGES;
+            }
         }
         let ring = self.say_hello(socket.as_fd())?;
         self.greeting.clear();

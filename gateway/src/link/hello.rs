@@ -10,8 +10,9 @@ use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTE
 use spline_link::ring::shared::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
-    Accepted, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, Hello, InstanceId,
-    LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome, passing,
+    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
+    Hello, InstanceId, LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome,
+    passing,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
@@ -250,7 +251,11 @@ async fn join(
     let kept = shown.and_then(|shown| shown.buffered.as_ref()?.try_clone().ok()).map(Arc::new);
     let (read_only, force, known) = (hello.read_only, hello.force, hello.identity);
     let waits = hello.features & FEATURE_WAITS != 0 && !read_only && shown.is_none();
-    let turn = if waits { Turn::Wait } else { Turn::Alone };
+    let turn = match waits {
+        true if hello.features & FEATURE_CHANGES != 0 => Turn::Take,
+        true => Turn::Wait,
+        false => Turn::Alone,
+    };
     let wanted = Wanted { read_only, force, resumes, known, kept, gives_way: shown.is_some(), turn };
     links.registry.join(&hello.volume, wanted, caller).await.map_err(refused)
 }

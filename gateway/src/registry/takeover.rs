@@ -1,10 +1,10 @@
 //! Replaces a session that waits for its volume by one that has it, on the destination of a migration.
 //!
 //! Called by the registry and the service, with the volume's slot locked. A waiting session carries out no change. It withdraws the first
-//! one and ends its links ([`Session::execute`]), and the first link that returns makes the takeover. So nebd learns the new epoch before
+//! one and ends its links ([`Session::execute`]), and a link that returns with it makes the takeover. So nebd learns the new epoch before
 //! it can write (`no_late_duplicate`), and treats a takeover that fails like any other open: it waits, or fails its requests.
 
-use super::{Registry, prove};
+use super::{RETURN_LIMIT, Registry, Slot, prove};
 use crate::engine::{OpenError, Turn, Wanted};
 use crate::session::Session;
 use spline_types::{Epoch, VolumeName};
@@ -17,6 +17,15 @@ pub(crate) struct Taken {
     /// This gateway did not have the volume before.
     pub(crate) is_new: bool,
     pub(crate) epoch: Epoch,
+}
+
+/// If a takeover is due, holds a link without a change back until another link of its export has had time to make it.
+pub(super) async fn let_writer_return(slot: &Slot) {
+    let due = slot.lock().await.clone().filter(|open| open.is_due());
+    if let Some(waiting) = due {
+        // The slot tells how it went.
+        let _ = tokio::time::timeout(RETURN_LIMIT, waiting.replaced.cancelled()).await;
+    }
 }
 
 impl Registry {
@@ -75,7 +84,16 @@ impl Registry {
                 waiting.leaving.cancel();
                 Ok(())
             }
-            (_, Some(_)) if waiting.is_due() => self.take(slot, waiting, false).await.map(drop),
+            (Turn::Take, Some(_)) if waiting.is_due() => self.take(slot, waiting, false).await.map(drop),
+            (Turn::Wait, Some(_))
+                if waiting.is_due() && self.slots().wanted_back().contains_key(&waiting.name) =>
+            {
+                Err(OpenError::Unavailable(format!(
+                    "the takeover has not succeeded yet, try again: volume={}",
+                    waiting.name
+                )))
+            }
+            // A session that is due is over. Nobody wants the change any more, so the next one waits again.
             _ => Ok(()),
         }
     }
@@ -111,6 +129,7 @@ impl Registry {
         self.link_left(session, None);
 
         waiting.leaving.cancel();
+        waiting.replaced.cancel();
         self.metrics.sessions.dec();
         // The guest need not wait for this.
         self.graces.spawn(async move {

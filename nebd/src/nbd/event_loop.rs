@@ -360,7 +360,7 @@ impl EventLoop {
             self.carrier.close(&self.poller);
         }
         match self.link.fail(why, self.volume.inflight.at_stake(), self.volume.now) {
-            Next::Retry => {}
+            Next::Retry => self.drop_abandoned(),
             Next::GiveUp(reason) => anyhow::bail!(reason),
             Next::Fenced => {
                 self.volume.lost = true;
@@ -455,11 +455,29 @@ impl EventLoop {
             self.kernel_gone(id, said_goodbye);
         }
         self.volume.metrics.connections.set(self.connections.len() as i64);
+        self.drop_abandoned();
+    }
+
+    /// While the export waits, forgets the unsent requests of clients that have gone. Their migration has failed, and a write would take
+    /// the volume from a source whose guest runs again.
+    fn drop_abandoned(&mut self) {
+        if !self.takeover.as_deref().is_some_and(Takeover::waits) {
+            return;
+        }
+        for id in self.volume.inflight.unsent().collect::<Vec<_>>() {
+            let client = self.volume.inflight.get(id).map(|entry| entry.context.origin.connection);
+            if client.is_some_and(|client| !self.connections.contains_key(&client))
+                && let Some(entry) = self.volume.inflight.forget(id)
+            {
+                // Gives its memory back to the budget.
+                answer(&mut self.connections, &mut self.volume, &entry.context.origin, Err(Fault::Fenced));
+            }
+        }
     }
 
     fn deadlines(&mut self) -> anyhow::Result<()> {
         let now = self.volume.now;
-        if let Err(why) = self.link.tick(now, &self.poller, LINK) {
+        if let Err(why) = self.link.tick(now, &self.poller, LINK, || self.volume.inflight.has_changes()) {
             self.link_failed(&why)?;
         }
         if let Some((down_since, limit)) = self.link.patience()

@@ -330,7 +330,7 @@ impl Worker {
     fn deadlines(&mut self) -> anyhow::Result<()> {
         let now = self.now;
         if let Some(link) = &mut self.link
-            && let Err(why) = link.tick(now, &self.poller, LINK)
+            && let Err(why) = link.tick(now, &self.poller, LINK, || self.table.has_changes())
         {
             self.link_failed(&why)?;
         }

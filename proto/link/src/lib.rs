@@ -59,6 +59,7 @@ pub use frame::{HEADER_BYTES, Header, Message};
 pub use hello::{Hello, Identity, InstanceId, Mode};
 pub use loan::{Loan, Shown};
 pub use version::{
-    FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, LinkVersion, VersionRange,
+    FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, LinkVersion,
+    VersionRange,
 };
 pub use welcome::{Accepted, Refusal, Refused, VolumeTraits, Welcome};

@@ -38,6 +38,10 @@ pub const FEATURE_HOLDS: u64 = 8;
 /// welcome lacks this bit. So nebd knows its own session before any of its writes is carried out (`no_late_duplicate`).
 pub const FEATURE_WAITS: u64 = 16;
 
+/// In a hello with [`FEATURE_WAITS`]: a client waits for a change. Only such a link makes a takeover, so that the source keeps the volume
+/// if the destination's guest has ended in the meantime.
+pub const FEATURE_CHANGES: u64 = 32;
+
 /// The versions that one side speaks, from the oldest to the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionRange {

@@ -1,0 +1,55 @@
+//! The first write on the destination hangs, its guest is ended, and the source goes on. The destination's export is left behind.
+
+use anyhow::Result;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::{Export, Host, wait_until};
+
+const SOURCE: usize = 0;
+const DESTINATION: usize = 1;
+
+fn give_up(dead: usize) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (root, records, image) = (dir.path(), dir.path().join("records"), dir.path().join("disk"));
+    std::fs::create_dir(&records)?;
+    std::fs::write(&image, [1; 4096])?;
+    let config = format!(
+        "mds = []\nfile_roots = [{root:?}]\n[[shared_files]]\npath = {root:?}\nrecords = {records:?}\n"
+    );
+    let mut hosts = [Host::start(root, "a", &config)?, Host::start(root, "b", &config)?];
+    let volume = format!("file:{}", image.display());
+    let source = hosts[SOURCE].nbd(&volume, &[])?;
+    let destination = hosts[DESTINATION].nbd(&volume, &["--migrate"])?;
+    let connect = |export: &Export| Connection::open(&export.socket, &volume, RECOVERY_LIMIT);
+    let (mut old, mut new) = (connect(&source)?, connect(&destination)?.split()?);
+
+    hosts[dead].gateway.kill9()?;
+    new.0.send(Kind::Write, 1, 0, 4096, &[2; 4096])?;
+    wait_until("the destination's link to end", RECOVERY_LIMIT, || {
+        Ok(destination.nebd.log()?.contains("link to the gateway has ended").then_some(()))
+    })?;
+    drop(new);
+    // After this handshake, nebd has seen the first client go.
+    let mut reader = connect(&destination)?;
+    let mut read = || reader.succeed(Kind::Read, 0, 4096, &[]).map(|block| block[0]);
+    if dead == SOURCE {
+        assert_eq!(read()?, 1, "the export waits again");
+    }
+    hosts[dead].restart()?;
+    for byte in [3, 4] {
+        old.succeed(Kind::Write, 0, 4096, &[byte; 4096])?;
+        old.succeed(Kind::Flush, 0, 0, &[])?;
+        assert_eq!(read()?, byte);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_write_of_an_ended_guest_takes_nothing_over() -> Result<()> {
+    give_up(DESTINATION)
+}
+
+#[test]
+fn a_failed_takeover_is_not_repeated_for_an_ended_guest() -> Result<()> {
+    give_up(SOURCE)
+}
