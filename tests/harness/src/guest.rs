@@ -49,6 +49,10 @@ pub struct Machine {
     pub boots: Boots,
     /// Debian's release, which decides the kernel.
     pub suite: Suite,
+    /// Its memory.
+    pub memory_kib: u64,
+    /// Further arguments of QEMU.
+    pub more: Vec<String>,
 }
 
 /// A release of Debian.
@@ -75,7 +79,14 @@ impl Machine {
     /// Two processors, and disks with these numbers of queues.
     pub fn new<'a>(disks: impl IntoIterator<Item = (&'a Path, u16)>) -> Self {
         let disks = disks.into_iter().map(|(socket, queues)| (socket.to_owned(), queues)).collect();
-        Self { cpus: 2, disks, boots: Boots::Script, suite: Suite::Bookworm }
+        Self {
+            cpus: 2,
+            disks,
+            boots: Boots::Script,
+            suite: Suite::Bookworm,
+            memory_kib: 512 << 10,
+            more: Vec::new(),
+        }
     }
 }
 
@@ -110,6 +121,8 @@ impl Guest {
         };
         command.env("SPLINE_GUEST_SUITE", suite);
         command.args(["--timeout", LIFE_SECONDS, "--cpus", &machine.cpus.to_string()]);
+        command.arg(format!("--memory={}K", machine.memory_kib));
+        command.args(machine.more.iter().map(|argument| format!("--qemu-argument={argument}")));
         command.arg("--serial").arg(&console).arg("--qmp").arg(&qmp);
         for (socket, queues) in &machine.disks {
             command.arg("--disk").arg(format!("{},queues={queues}", socket.display()));
@@ -194,6 +207,17 @@ impl Guest {
     /// The problem.
     pub fn finish(mut self) -> anyhow::Result<Vec<String>> {
         self.end()?;
+        self.leave()
+    }
+
+    /// Like [`Guest::finish`], for a QEMU whose guest has moved to another one.
+    ///
+    /// # Errors
+    /// The problem that script or kernel have reported here.
+    pub fn leave(mut self) -> anyhow::Result<Vec<String>> {
+        while let Ok(line) = self.lines.try_recv() {
+            self.take(line)?;
+        }
         let console = self.console()?;
         let complaint = console.lines().find(|line| COMPLAINTS.iter().any(|word| line.contains(word)));
         ensure!(complaint.is_none(), self.shown(&format!("its kernel complained: {complaint:?}")));
@@ -252,6 +276,7 @@ impl Guest {
     /// If QEMU does not answer.
     pub fn qmp(&self) -> anyhow::Result<Qmp> {
         wait_until("qemu to listen", GUEST_LIMIT, || Qmp::connect(&self.qmp).map(Some))
+            .with_context(|| self.shown("has no QEMU"))
     }
 
     fn next_line(&mut self, deadline: Instant) -> anyhow::Result<String> {
@@ -274,7 +299,7 @@ impl Guest {
         Ok(line)
     }
 
-    fn shown(&self, what: &str) -> String {
+    pub(crate) fn shown(&self, what: &str) -> String {
         let read =
             |path: &Path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
         let console = read(&self.console);

@@ -31,7 +31,7 @@ impl Host {
     /// # Errors
     /// If it does not start.
     pub fn start(root: &Path, name: &str, config: &str) -> anyhow::Result<Self> {
-        let (dir, admin) = (root.join(name), ports::free(1)?[0]);
+        let (dir, admin) = (root.join(name), SocketAddr::from(([127, 0, 0, 1], ports::free(1)?[0].port())));
         std::fs::create_dir_all(&dir)?;
         let (socket, people) = (dir.join("gateway.sock"), dir.join("admin.sock"));
         let text = format!(
@@ -101,7 +101,7 @@ impl Host {
     /// Why it does not serve.
     pub fn nbd(&self, volume: &str, flags: &[&str]) -> anyhow::Result<Export> {
         let mut export = self.prepare_nbd(volume, flags)?;
-        export.nebd.start()?;
+        self.start_anew(&mut export.nebd)?;
         export.wait_until_serving()?;
         Ok(export)
     }
@@ -113,8 +113,17 @@ impl Host {
     pub fn vhost(&self, volume: &str, flags: &[&str]) -> anyhow::Result<VhostExport> {
         let mut export = VhostExport::new(&self.dir, &self.socket, volume, Shown::default(), None)?;
         export.nebd.add_arguments(flags);
-        export.nebd.start()?;
+        self.start_anew(&mut export.nebd)?;
         export.wait_until_serving()?;
         Ok(export)
+    }
+
+    /// A nebd that was killed leaves its turn behind, and the next one would continue that migration.
+    fn start_anew(&self, nebd: &mut Process) -> anyhow::Result<()> {
+        let runtime_dir = self.dir.join(format!("run-{}", nebd.name()));
+        if runtime_dir.exists() {
+            std::fs::remove_dir_all(runtime_dir)?;
+        }
+        nebd.start()
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! To start something: [`rig`] (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a Ceph cluster), [`dev`] (`spline dev`), [`export`] (a nebd for NBD
 //! clients), [`vhost`] (a nebd for a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual machine,
-//! controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several gateways).
-//! They use [`process`], [`binaries`] and [`ports`].
+//! controlled by [`qmp`]), [`machine`] (a host with systemd), [`host`] (one of several gateways),
+//! [`network`] (namespaces for them), [`moving`] (a guest that migrates). They use [`process`], [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others, [`metrics`] reads metrics, [`proxy`] delays
 //! or cuts connections, [`partition`] cuts a server off,
@@ -23,7 +23,9 @@ pub mod guest;
 pub mod host;
 pub mod machine;
 pub mod metrics;
+pub mod moving;
 pub mod nbd;
+pub mod network;
 pub mod partition;
 pub mod ports;
 pub mod process;

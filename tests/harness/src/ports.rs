@@ -1,6 +1,7 @@
-//! Free loopback addresses.
+//! Free addresses: on loopback, or in the [namespace](crate::network) that the thread has entered.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use crate::network::ADDRESS;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 /// Range of ports, below those that the system uses for outgoing connections (32768 and up): such a connection could take the port of a
@@ -23,7 +24,7 @@ pub fn free(count: usize) -> std::io::Result<Vec<SocketAddr>> {
         }
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = PORTS.start + ((begin + u32::from(step)) % u32::from(width)) as u16;
-        held.extend(TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
+        held.extend(TcpListener::bind((ADDRESS.get(), port)));
     }
     if held.len() < count {
         return Err(std::io::ErrorKind::AddrNotAvailable.into());

@@ -93,6 +93,11 @@ impl Qmp {
         Ok(())
     }
 
+    /// The process id of QEMU.
+    pub(crate) fn process(&self) -> anyhow::Result<i32> {
+        Ok(rustix::net::sockopt::socket_peercred(self.reader.get_ref())?.pid.as_raw_nonzero().get())
+    }
+
     fn read(&mut self) -> anyhow::Result<Value> {
         let mut line = String::new();
         if self.reader.read_line(&mut line)? == 0 {

@@ -1,0 +1,91 @@
+//! Network namespaces that are joined by a switch, and have no way to the machine's own network. Needs root.
+//!
+//! A thread enters one, and all that it starts or connects is in there. [`crate::ports`] then gives out ports of
+//! its address. A namespace has no name and ends with its last process.
+
+use crate::Tool;
+use anyhow::Context;
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
+use std::cell::Cell;
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, AsRawFd};
+
+const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
+
+thread_local! {
+    /// The address of the namespace that this thread has entered.
+    pub(crate) static ADDRESS: Cell<Ipv4Addr> = const { Cell::new(Ipv4Addr::LOCALHOST) };
+}
+
+/// A network namespace with one address.
+#[derive(Debug)]
+pub struct Namespace {
+    file: File,
+    address: Ipv4Addr,
+}
+
+impl Namespace {
+    /// The namespace with the switch, at 192.0.2.1.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn with_switch() -> anyhow::Result<Self> {
+        let this = Self::new(1)?;
+        this.shell("ip link add name eth0 address 02:00:00:00:00:01 type bridge")?;
+        this.configured()
+    }
+
+    /// A new namespace at 192.0.2.`number`, with a cable to the switch of this one.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn attach(&self, number: u8) -> anyhow::Result<Self> {
+        let new = Self::new(number)?;
+        let path = format!("/proc/{}/fd/{}", std::process::id(), new.file.as_raw_fd());
+        self.shell(&format!(
+            "ip link add name port{number} master eth0 up type veth peer name eth0 netns {path}"
+        ))?;
+        new.configured()
+    }
+
+    /// Runs `work` with this thread in the namespace.
+    ///
+    /// # Errors
+    /// Those of `work`, and of the system.
+    pub fn within<T>(&self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let before = Self { file: File::open(OF_THIS_THREAD)?, address: ADDRESS.get() };
+        self.enter()?;
+        let outcome = work();
+        before.enter()?;
+        outcome
+    }
+
+    fn new(number: u8) -> anyhow::Result<Self> {
+        let maker = std::thread::spawn(|| {
+            // SAFETY: only a table of descriptors is unsafe to unshare, and this thread keeps that of the process.
+            unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
+            File::open(OF_THIS_THREAD)
+        });
+        let file = maker.join().ok().context("panicked")?.context("a network namespace needs root")?;
+        Ok(Self { file, address: Ipv4Addr::new(192, 0, 2, number) })
+    }
+
+    fn configured(self) -> anyhow::Result<Self> {
+        self.shell(&format!(
+            "ip link set lo up; ip address add {}/24 dev eth0; ip link set eth0 up",
+            self.address
+        ))?;
+        Ok(self)
+    }
+
+    fn enter(&self) -> anyhow::Result<()> {
+        move_into_link_name_space(self.file.as_fd(), Some(LinkNameSpaceType::Network))?;
+        ADDRESS.set(self.address);
+        Ok(())
+    }
+
+    fn shell(&self, script: &str) -> anyhow::Result<()> {
+        self.within(|| Tool::new("sh").args(["-ec", script]).run().map(drop))
+    }
+}
