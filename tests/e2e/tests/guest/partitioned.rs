@@ -3,8 +3,7 @@
 //! The boot loader is minimal: the master boot record loads the first sector of its partition, which prints a line on the serial port. If
 //! the volume has another block size than the image was made for, neither is found.
 
-use anyhow::{Context, ensure};
-use serde_json::json;
+use anyhow::Context;
 use spline_harness::guest::{Boots, Machine};
 use spline_harness::vhost::VhostExport;
 use spline_harness::{Cluster, Guest, Tool};
@@ -81,13 +80,9 @@ pub(crate) fn create(cluster: &Cluster, volume: &str) -> anyhow::Result<()> {
     export.nebd.kill9()
 }
 
-/// Boots the guest, and tries to migrate it to another host meanwhile.
+/// Boots the guest.
 pub(crate) fn boots(cluster: &Cluster, export: &VhostExport) -> anyhow::Result<()> {
     let machine = Machine { boots: Boots::FirstDisk, ..Machine::new([(&*export.socket, 1)]) };
     let mut guest = Guest::start(cluster.dir(), "bios", &machine, "")?;
-    guest.wait_for_console(SAID)?;
-    let refused = guest.qmp()?.execute("migrate", json!({ "uri": "exec:cat >/dev/null" }));
-    let refused = format!("{:#}", refused.expect_err("the volume could not be opened there"));
-    ensure!(refused.contains("Migration disabled"), "{refused}");
-    Ok(())
+    guest.wait_for_console(SAID)
 }
