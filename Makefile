@@ -25,7 +25,7 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio nbdkit:nbdkit \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common \
 	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container \
-	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl
+	prometheus:prometheus promtool:prometheus tmux:tmux ip:iproute2 json_xs:libjson-xs-perl
 # The S3 server of the tests has no Debian package. It is built once; later versions need a newer Rust.
 S3S_FS = s3s-fs --version 0.14.1 --features binary
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools

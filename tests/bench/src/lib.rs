@@ -9,7 +9,8 @@
 //! measures how long guests wait when the gateway is replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
 //! cluster with it; [`written`] counts what reaches the disk. [`exports`] starts many exports, [`peers`] the other
 //! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
-//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups.
+//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
+//! [`migration`] the pause of a guest that moves.
 
 pub mod asking;
 pub mod ceph;
@@ -25,6 +26,7 @@ pub mod large_cluster;
 pub mod large_disk;
 pub mod load;
 pub mod metadata;
+pub mod migration;
 mod opener;
 pub mod peers;
 pub mod replicated;

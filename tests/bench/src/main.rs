@@ -7,8 +7,8 @@ use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
 use spline_bench::{
-    ceph, cpu, drain, failover, floor, guest, idle, large_cluster, large_disk, load, metadata, replicated,
-    snapshots, upgrade,
+    ceph, cpu, drain, failover, floor, guest, idle, large_cluster, large_disk, load, metadata, migration,
+    replicated, snapshots, upgrade,
 };
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
@@ -34,13 +34,13 @@ struct Args {
     /// cluster beside Ceph), failover (pauses when a leader is killed),
     /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
     /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers (writes after a snapshot and reads of a
-    /// clone, beside Ceph) or backups
+    /// clone, beside Ceph), backups or migration
     #[arg(long)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
     #[arg(long, default_value = "")]
     workload: String,
-    /// Number of upgrades, of crashes, of cuts, and of killed leaders
+    /// Number of upgrades, of crashes, of cuts, of migrations, and of killed leaders
     #[arg(long, default_value_t = 30)]
     upgrades: u32,
     /// Number of volumes in the measurement of upgrades
@@ -188,6 +188,9 @@ fn main() -> anyhow::Result<()> {
     }
     if wanted("backups") {
         text += &snapshots::backups()?;
+    }
+    if wanted("migration") {
+        text += &migration::section(args.upgrades)?;
     }
     print!("{text}");
     std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))

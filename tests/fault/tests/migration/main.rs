@@ -4,4 +4,5 @@ mod cluster;
 mod given_up;
 mod hook;
 mod proxmox;
+mod qemu;
 mod turns;
