@@ -118,9 +118,7 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
     }
 
     let kill = "systemctl kill --signal KILL spline-gateway";
-    ensure!(during_migration(&first, &second, || first
-        .sh(kill)
-        .and(second.sh(&format!("{kill} 'spline-export@*.vhost.service'"))))?);
+    ensure!(during_migration(&first, &second, || first.sh(kill).and(second.sh(kill)))?);
     guest_writes(&second)?;
     has_turn(&second, "serving")?;
     second.until("! grep migrate /run/spline-export/*.toml")?;
