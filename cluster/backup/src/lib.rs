@@ -36,5 +36,5 @@ pub use progress::Progress;
 pub use reader::Reader;
 pub use store::Store;
 pub use sweep::Swept;
-pub use upload::{Job, Outcome, Source, VOLUME_BACKUPS_MAX};
+pub use upload::{Job, Outcome, Source};
 pub use verify::Verified;

@@ -13,12 +13,10 @@ use crate::{BackupId, BackupRef, Error, Info, Progress, Result, Store};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
+use spline_types::limits::VOLUME_BACKUPS_MAX;
 use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::Semaphore;
-
-/// Most backups of a volume in one store. A sweep reads the lists of all.
-pub const VOLUME_BACKUPS_MAX: usize = 500;
 
 /// A snapshot.
 pub trait Source: Sync {

@@ -35,5 +35,7 @@ const _: () = assert!(REQUEST_BYTES_MAX as u64 <= VOLUME_INFLIGHT_BYTES);
 pub const EIGHTH_BYTES: u32 = CHUNK_BYTES / 8;
 /// Most snapshots of a volume. Each may keep a map for each chunk.
 pub const VOLUME_SNAPSHOTS_MAX: usize = 256;
+/// Most backups of a volume in one store. A sweep reads the lists of all.
+pub const VOLUME_BACKUPS_MAX: usize = 500;
 /// Most layers below a clone. Each may cost a read one more round trip.
 pub const LAYERS_MAX: usize = 8;

@@ -2,8 +2,9 @@
 
 use super::simulated::{FOLDER, LONG, World, sweep};
 use super::volume::{EIGHTH, Volume, content, family, range};
-use crate::{Cache, Error, Job, Progress, VOLUME_BACKUPS_MAX};
+use crate::{Cache, Error, Job, Progress};
 use futures_util::future::try_join_all;
+use spline_types::limits::VOLUME_BACKUPS_MAX;
 use std::pin::pin;
 use tokio::time::timeout;
 

@@ -9,10 +9,7 @@ use crate::snapshot::Origin;
 use crate::state::MetaState;
 use crate::state::agenda::{Address, AgendaCommand, Backup, RowId, Schedule, Work};
 use spline_types::VolumeName;
-use spline_types::limits::VOLUME_SNAPSHOTS_MAX;
-
-/// Most backups of a volume that a worker puts into one store.
-const VOLUME_BACKUPS_MAX: usize = 500;
+use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 
 impl Tasks {
     /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name means the only store.
