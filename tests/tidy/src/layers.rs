@@ -11,6 +11,7 @@ const NEVER: &[(&str, &[&str], &str)] = &[
             "tonic*",
             "spline-rpc",
             "spline-wire",
+            "spline-trust",
             "spline-client",
             "spline-raft",
             "spline-chunkserver",
@@ -55,6 +56,7 @@ const OPENRAFT_USER: &str = "spline-raft";
 /// Levels of the crates. A crate may only depend on lower levels. Crates in tests/ are above all others and not listed.
 const LEVELS: &[(&str, u8)] = &[
     ("spline-types", 0),
+    ("spline-trust", 0),
     ("spline-link", 1),
     ("spline-wire", 1),
     ("spline-rpc", 1),

@@ -1,0 +1,1 @@
+//! Who may connect to a cluster, and what they may do.
