@@ -280,6 +280,10 @@ impl Rbd {
                     let lost =
                         || OpenError::Held(format!("another gateway has opened the image: volume={volume}"));
                     ready.record = Some(ours.ok_or_else(lost)?);
+                    let failed = |error| refused(volume.as_str(), &error);
+                    if !takeover::is_offered(&ready.opened, epoch).map_err(failed)? {
+                        takeover::offer(&ready.opened, epoch).map_err(failed)?;
+                    }
                 }
                 Ok(ready)
             }
@@ -325,7 +329,6 @@ impl Rbd {
             length: AtomicU64::new(ready.length),
             standing: watch::Sender::new(Standing { size, lost: false }),
             stage: watch::Sender::new(Stage::Adopted(Arc::clone(&opened))),
-            running: TaskTracker::new(),
             left: AtomicBool::new(false),
             taking: TaskTracker::new(),
             room: Volume::room(self.inflight_bytes),
@@ -409,6 +412,7 @@ fn migrate(
         return Ok(Ready { record: Some(takeover.run(ready.entry.identity)?), ..ready });
     }
     let last = takeover.source()?;
+    takeover.check_release(last.as_ref())?;
     let epoch = wanted.resumes.unwrap_or(epoch_of(last.as_ref()));
     let since = last.map_or(epoch, |last| last.since.min(epoch));
     Ok(Ready { waits_for: Some((epoch, since)), ..ready })
@@ -497,8 +501,6 @@ impl RbdEngine {
     /// Waits for running requests and gives the image back. Returns false if this process may still take it.
     async fn end(&self) -> bool {
         let volume = &self.volume;
-        volume.running.close();
-        volume.running.wait().await;
         let stage = volume.stage.send_replace(Stage::Ended);
         volume.taking.close();
         let mut entry = self.entry.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -517,6 +519,7 @@ impl RbdEngine {
             // Dropping the image closes it.
             Stage::Adopted(_) | Stage::Ended => return true,
         };
+        opened.drain().await;
         let volume = Arc::clone(volume);
         let give_back = move || {
             volume.give_back(&opened);

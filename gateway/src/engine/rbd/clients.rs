@@ -1,7 +1,7 @@
 //! Connections to one Ceph cluster, which its images share. Each connection takes more than a dozen threads, so there are few. But if
 //! somebody takes the lock of one image by force, Ceph shuts out the whole connection. So images are spread over several.
 //!
-//! Everything here blocks.
+//! Everything here that is not async blocks.
 
 use super::known::Known;
 use crate::config::Ceph;
@@ -11,6 +11,8 @@ use spline_rbd::{Client, Errno, Image, ImageName, RbdError, Settings};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 /// Options of Ceph that differ from its defaults. Those of the config come after them.
 const OPTIONS: &[(&str, &str)] = &[
@@ -56,23 +58,33 @@ pub(super) struct Connection {
 pub(super) struct Opened {
     pub(super) image: Image,
     pub(super) connection: Arc<Connection>,
+    /// Requests that librbd carries out, also those whose callers have gone.
+    pub(super) running: TaskTracker,
+    /// Cancelled when Ceph is known to refuse the connection. librbd may never end the requests that run then.
+    pub(super) shut_out: CancellationToken,
     share: Share,
     counted: Counted,
 }
 
 impl Opened {
+    fn new(image: Image, connection: Arc<Connection>, share: Share, open: &watch::Sender<usize>) -> Self {
+        let (running, shut_out) = (TaskTracker::new(), CancellationToken::new());
+        Self { image, connection, running, shut_out, share, counted: Counted::new(open) }
+    }
+
+    /// Admits no more requests, and waits until the running ones have ended or Ceph refuses them.
+    pub(super) async fn drain(&self) {
+        self.running.close();
+        self.shut_out.run_until_cancelled(self.running.wait()).await;
+    }
+
     /// Opens the image once more through the same connection, for reading. `NOENT` if its name has gone to another image.
     pub(super) fn again(&self, at: &ImageName) -> Result<Self, RbdError> {
         let image = Image::open(Arc::clone(&self.connection.client), at, true)?;
         if image.id()? != self.image.id()? {
             return Err(RbdError::Call { call: "rbd_open_read_only", errno: Errno::NOENT });
         }
-        Ok(Self {
-            image,
-            connection: Arc::clone(&self.connection),
-            share: Share::new(&self.share.0),
-            counted: Counted::new(&self.counted.0),
-        })
+        Ok(Self::new(image, Arc::clone(&self.connection), Share::new(&self.share.0), &self.counted.0))
     }
 }
 
@@ -183,7 +195,7 @@ impl Clients {
             Ok(image)
         });
         match opened {
-            Ok(image) => Ok(Opened { image, connection, share, counted: Counted::new(&self.open) }),
+            Ok(image) => Ok(Opened::new(image, connection, share, &self.open)),
             Err(error) => {
                 if error.errno() == Some(Errno::SHUTDOWN) {
                     self.retire(&connection);

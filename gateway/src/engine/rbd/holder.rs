@@ -144,6 +144,7 @@ impl Holder {
             gateway: self.gateway.clone(),
         };
         self.known.note(image, record.epoch, true);
+        super::takeover::offer(opened, epoch)?;
         self.store(opened, &record)?;
         Ok(record)
     }

@@ -8,6 +8,7 @@
 //!
 //! Format of the request, the note `spline_takeover`, version 1: `1 epoch=7 client=192.0.2.8:0/1279049749`, the source's session and the
 //! destination's client. A source ignores what it does not understand, and is shut out then.
+//! The note `spline_hands_over` is the last session whose gateway understands it, version 1: `1 epoch=7`.
 //!
 //! Everything here blocks.
 
@@ -24,6 +25,8 @@ use tracing::{info, warn};
 
 /// The key of the note.
 const KEY: &str = "spline_takeover";
+/// The key of the note by which a source tells that it understands requests.
+const OFFER_KEY: &str = "spline_hands_over";
 /// Longest wait for the source to release the lock. Its guest has stopped, so it has little to finish, and the guest here waits.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 /// Pause between two looks at the lock, short against the time that a release takes.
@@ -31,6 +34,20 @@ const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 fn request(epoch: Epoch, client: &str) -> String {
     format!("1 epoch={epoch} client={client}")
+}
+
+fn offered_epoch(note: &str) -> Option<Epoch> {
+    note.strip_prefix("1 epoch=")?.parse().ok().map(Epoch::new)
+}
+
+/// Whether the gateway of a session hands the image over. The note is written before the record, so it may be ahead.
+pub(super) fn is_offered(opened: &Opened, epoch: Epoch) -> Result<bool, RbdError> {
+    Ok(opened.image.note(OFFER_KEY)?.and_then(|note| offered_epoch(&note)) >= Some(epoch))
+}
+
+/// Tells destinations that this session hands the image over.
+pub(super) fn offer(opened: &Opened, epoch: Epoch) -> Result<(), RbdError> {
+    opened.image.set_note(OFFER_KEY, &format!("1 epoch={epoch}"))
 }
 
 /// Whether a destination asks the session `epoch` for the image. The request of one that has died or given up does not count.
@@ -76,12 +93,28 @@ impl Takeover<'_> {
         }
     }
 
+    /// Refuses to begin a migration from a gateway of an earlier release. It would be shut out, and its other guests could hang.
+    pub(super) fn check_release(&self, last: Option<&Record>) -> Result<(), OpenError> {
+        let Some(last) = last.filter(|_| self.seen.is_none()) else { return Ok(()) };
+        let failed = |error| self.failed(&error);
+        if is_offered(self.opened, last.epoch).map_err(failed)?
+            || self.opened.image.watchers().map_err(failed)?.is_empty()
+        {
+            return Ok(());
+        }
+        Err(OpenError::Held(format!(
+            "the source's gateway is too old to hand the image over: volume={} gateway={}; upgrade it; if another program has the image \
+             by now, remove spline_session with rbd image-meta remove",
+            self.volume, last.gateway
+        )))
+    }
+
     /// Takes the lock and begins a session that continues no other. After an error the caller closes the image, which frees the lock.
     ///
     /// # Errors
     /// `Unavailable` if the lock changes hands meanwhile, as in an upgrade of the source. `Held` as for [`Self::source`].
     pub(super) fn run(&self, image: Identity) -> Result<Record, OpenError> {
-        let (opened, volume, failed) = (self.opened, self.volume, |error| self.failed(&error));
+        let (opened, failed) = (self.opened, |error| self.failed(&error));
         // In this order, so that the record is not older than the owner.
         let owner = opened.image.owner().map_err(failed)?;
         let last = self.source()?;
@@ -96,9 +129,7 @@ impl Takeover<'_> {
         opened.image.lock().map_err(failed)?;
         // Somebody may have had the lock in between.
         let epoch = Epoch::new(epoch_of(self.source()?.as_ref()).get() + 1);
-        let record = self.holder.begin(opened, image, epoch, epoch, State::Locked).map_err(failed)?;
-        info!(%volume, %epoch, "image is taken over");
-        Ok(record)
+        self.holder.begin(opened, image, epoch, epoch, State::Locked).map_err(failed)
     }
 
     /// Makes the source lose the lock.
@@ -109,6 +140,7 @@ impl Takeover<'_> {
                 .image
                 .set_note(KEY, &request(epoch_of(last), opened.connection.address()))
                 .map_err(failed)?;
+            info!(volume = %self.volume, client = owner.0, "asks the source for the image");
             let released = self.ask(owner, last);
             // A request that stays counts for no later session.
             let _ = opened.image.remove_note(KEY);
@@ -167,7 +199,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_request() {
+    fn golden_notes() {
+        assert_eq!(offered_epoch("1 epoch=7"), Some(Epoch::new(7)));
+        assert_eq!(offered_epoch("2 epoch=7"), None);
         assert_eq!(request(Epoch::new(7), "192.0.2.8:0/12"), "1 epoch=7 client=192.0.2.8:0/12");
     }
 

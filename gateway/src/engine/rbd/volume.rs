@@ -69,8 +69,6 @@ pub(super) struct Volume {
     pub(super) length: AtomicU64,
     pub(super) standing: watch::Sender<Standing>,
     pub(super) stage: watch::Sender<Stage>,
-    /// Requests that librbd carries out, also those whose callers have gone.
-    pub(super) running: TaskTracker,
     /// Attempts to take the image or to hand it over, one at a time.
     pub(super) taking: TaskTracker,
     /// Room for the data of running requests, in units of [`UNIT`]. Requests whose callers have gone still need theirs.
@@ -127,12 +125,18 @@ impl Volume {
             let opened = self.serving().await?;
             // Counted before the check, so that either the end of the session waits for this request, or the request sees the end.
             let running = self.running(&opened, &request).await;
-            if self.running.is_closed() {
+            if opened.running.is_closed() {
                 return Err(Fault::Fenced);
             }
-            match self.once(running, &request, &payload).await {
+            let ended = opened.shut_out.run_until_cancelled(self.once(running, &request, &payload)).await;
+            match ended.unwrap_or(Err(Errno::SHUTDOWN)) {
                 Ok(answer) => return Ok(answer),
-                Err(_) if self.left.load(Ordering::Acquire) => return Err(Fault::Fenced),
+                Err(errno) if self.left.load(Ordering::Acquire) => {
+                    if errno == Errno::SHUTDOWN {
+                        opened.shut_out.cancel();
+                    }
+                    return Err(Fault::Fenced);
+                }
                 // Somebody has taken an image away from this client, perhaps another one.
                 Err(Errno::SHUTDOWN) => self.take_back(&opened),
                 Err(Errno::ROFS) => {
@@ -179,7 +183,7 @@ impl Volume {
         let room = Arc::clone(&self.room).acquire_many_owned(bytes.div_ceil(UNIT) as u32);
         // Never closed.
         let room = room.await.ok();
-        Running { _token: self.running.token(), _room: room, opened: Arc::clone(opened) }
+        Running { _token: opened.running.token(), _room: room, opened: Arc::clone(opened) }
     }
 
     async fn once(
@@ -318,6 +322,10 @@ impl Volume {
 
     /// Ceph refuses this client. If that was because of another image, the lock is still there, and a new client takes it. Requests wait.
     fn take_back(self: &Arc<Self>, failed: &Shared) {
+        failed.shut_out.cancel();
+        if self.left.load(Ordering::Acquire) {
+            return;
+        }
         let is_first = self.stage.send_if_modified(|stage| match stage {
             Stage::Serving(now) if Arc::ptr_eq(now, failed) => {
                 *stage = Stage::Taking;
@@ -413,8 +421,7 @@ impl Volume {
         if !is_ours {
             return;
         }
-        self.running.close();
-        self.running.wait().await;
+        opened.drain().await;
         // The library flushes its cache first.
         let volume = self.name.clone();
         let unlock = move || match opened.image.unlock() {
@@ -492,17 +499,14 @@ async fn look(changed: Bell, image: Weak<DroppedApart<Opened>>, volume: Weak<Vol
         let (open, changed) = (Arc::clone(&opened), Arc::clone(&volume));
         let look = move || {
             changed.measured(open.image.size()?);
-            Ok::<_, RbdError>(changed.has_lock() && takeover::is_asked(&open, changed.traits.epoch)?)
+            // Unlike the size, this always asks Ceph, and so shows whether the connection is shut out.
+            Ok::<_, RbdError>(takeover::is_asked(&open, changed.traits.epoch)? && changed.has_lock())
         };
         match apart(look, drop).await {
             Ok(Ok(true)) => volume.hand_over().await,
             Ok(Ok(false)) => {}
-            // Without requests, the volume would not find out.
-            Ok(Err(error))
-                if error.errno() == Some(Errno::SHUTDOWN) && !volume.left.load(Ordering::Acquire) =>
-            {
-                volume.take_back(&opened)
-            }
+            // Requests may not show it: librbd 16 does not end the uncopied writes that it refuses itself.
+            Ok(Err(error)) if error.errno() == Some(Errno::SHUTDOWN) => volume.take_back(&opened),
             Ok(Err(error)) => warn!(volume = %volume.name, %error, "change of an image can not be read"),
             Err(error) => warn!(volume = %volume.name, %error, "change of an image can not be read"),
         }
