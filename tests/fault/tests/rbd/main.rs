@@ -1,6 +1,8 @@
 //! Images of Ceph under load while their gateway is killed, upgraded, suspended or robbed of them: clients get no errors that they should
 //! not get, no acknowledged write is lost, and nothing of a gateway that has lost an image arrives late. All cases share one Ceph cluster.
 
+mod migration;
+
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
@@ -36,7 +38,8 @@ fn images_of_ceph() {
     let Some(ceph) = Ceph::start(replicas).expect("Ceph") else { return };
     let mut rig = Rig::rbd(ceph, "").expect("gateway");
     let mut stalls = Stalls::default();
-    for (name, case) in CASES {
+    let slow = migration::SLOW_CASES.into_iter().filter(|_| rounds(1) > 1);
+    for (name, case) in migration::CASES.into_iter().chain(slow).chain(CASES) {
         let begun = std::time::Instant::now();
         if let Err(error) = case(&mut rig, &mut stalls) {
             panic!("{name}: {error:#}\n{}", rig.gateway().log_tail());
