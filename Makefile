@@ -70,7 +70,7 @@ soak: cargo tools upgrade
 	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
 	$(CARGO) build --release --workspace --bins --locked
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
-	SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
+	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
 	SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) $(LONG_TESTS)
 	SPLINE_ROUNDS=$(ROUNDS) $(CARGO) test --release --locked -p spline-backup -p spline-mds -p spline-chunkserver --lib
 	SPLINE_ROUNDS=$(ROUNDS) SPLINE_S3_SERVER=seaweedfs RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) --test snapshots s3::
