@@ -359,7 +359,8 @@ impl Registry {
         self.metrics.sessions.dec();
         if lost {
             self.metrics.sessions_lost.inc();
-            warn!(volume = %session.name, "session was lost to another gateway and is closed");
+            // The engine has warned, unless the guest has migrated.
+            info!(volume = %session.name, "session was lost to another gateway and is closed");
         } else {
             info!(volume = %session.name, "session is closed");
         }

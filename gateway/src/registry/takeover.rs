@@ -57,6 +57,9 @@ impl Registry {
                 Some(open) if open.is_due() || open.is_used() => {
                     Ok(Taken { is_new: true, epoch: self.take(&mut session, open, force).await? })
                 }
+                _ if self.slots().wanted_back().contains_key(name) => Err(OpenError::Unavailable(format!(
+                    "an export is reopening the volume, try again: volume={name}"
+                ))),
                 _ => Err(OpenError::NotFound(format!(
                     "no export of this gateway waits for the volume: volume={name}; start one with --migrate"
                 ))),
@@ -73,6 +76,15 @@ impl Registry {
         slot: &mut Option<Arc<Session>>,
         wanted: &Wanted,
     ) -> Result<(), OpenError> {
+        if let Some(open) = slot
+            .as_ref()
+            .filter(|open| wanted.turn != Turn::Alone && open.engine.traits().read_only && open.is_used())
+        {
+            return Err(OpenError::Held(format!(
+                "a read-only export of this host has the volume open: volume={}; end it before the migration",
+                open.name
+            )));
+        }
         let Some(waiting) = slot.clone().filter(|open| open.engine.waits()) else { return Ok(()) };
         match (wanted.turn, wanted.resumes) {
             (Turn::Alone, None) if waiting.is_used() => Err(OpenError::Held(format!(
