@@ -5,6 +5,7 @@
 //! kernel has proven that none of them is left.
 #![allow(unsafe_code)]
 
+use super::opening::now;
 use super::record::{Record, State};
 use super::store::Store;
 use super::{KNOCK_EVERY, LOOK_OFTEN, LOOK_SELDOM, Place, blocking};
@@ -16,6 +17,7 @@ use rustix::io::Errno;
 use spline_types::Epoch;
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -38,6 +40,8 @@ pub(in crate::engine::file) struct Holding {
     probe: Mutex<Option<OwnedFd>>,
     /// Until then the file is given back only if somebody asks, because exports may still resume.
     kept_until: Instant,
+    /// A sync has failed. The next one would succeed, and the destination would answer flushes of lost writes (`acked_is_durable`).
+    is_damaged: AtomicBool,
     ended: CancellationToken,
 }
 
@@ -47,7 +51,15 @@ impl Holding {
         // If this fails, the file is opened by its name later.
         let probe = Mutex::new(reopen(&file.disk.buffered, OFlags::RDWR).ok());
         let (file, ended) = (Arc::downgrade(file), CancellationToken::new());
-        let holding = Arc::new(Self { place, file, epoch, probe, kept_until: Instant::now(), ended });
+        let holding = Arc::new(Self {
+            place,
+            file,
+            epoch,
+            probe,
+            kept_until: Instant::now(),
+            is_damaged: AtomicBool::new(false),
+            ended,
+        });
         holding.start();
         holding
     }
@@ -57,8 +69,16 @@ impl Holding {
         let record = place.store.peek().or_else(|| place.store.change(|record| record.clone()).ok()?);
         if let Some(Record { epoch, .. }) = record.filter(|record| record.is_used_by(&place.me)) {
             let (kept_until, ended) = (Instant::now() + grace, CancellationToken::new());
-            Arc::new(Self { place, file: Weak::new(), epoch, probe: Mutex::default(), kept_until, ended })
-                .start();
+            Arc::new(Self {
+                place,
+                file: Weak::new(),
+                epoch,
+                probe: Mutex::default(),
+                kept_until,
+                is_damaged: AtomicBool::new(false),
+                ended,
+            })
+            .start();
         }
     }
 
@@ -127,6 +147,7 @@ impl Holding {
             let ours =
                 Record { epoch: self.epoch, holder: me.clone(), state: State::Held, asker: None, knocks: 0 };
             let record = record.get_or_insert(ours);
+            record.expire(now());
             (record.answer(me, self.epoch), record.clone())
         })?;
         if let Some(file) = file.filter(|_| !goes_on && !self.ended.is_cancelled()) {
@@ -144,6 +165,7 @@ impl Holding {
     pub(in crate::engine::file) async fn let_go(&self) -> Result<(), OpenError> {
         let Some(file) = self.file.upgrade() else { return Ok(()) };
         file.running.wait().await;
+        self.is_damaged.fetch_or(file.disk.is_damaged(), Ordering::AcqRel);
         let replace = |file: &File| {
             let name = reopen(&file.disk.buffered, OFlags::PATH)?;
             // SAFETY: both descriptors are open, and stay open. The second keeps its owner, and from now on only names the file.
@@ -170,6 +192,10 @@ impl Holding {
         if self.ended.is_cancelled() {
             return Ok(());
         }
+        if self.is_damaged.load(Ordering::Acquire) {
+            *kept = None;
+            return Err(self.failed("a sync has failed and writes may be lost; another host needs --force"));
+        }
         // NFS grants an exclusive lock only to a file that is open for writing.
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
         let probe = kept.take().map_or_else(|| open(&self.place.path, flags, Mode::empty()), Ok);
@@ -179,11 +205,15 @@ impl Holding {
             *kept = Some(probe);
             return Ok(());
         }
-        locked.and_then(|()| fdatasync(&probe)).map_err(|error| self.failed(error))?;
+        let sync = |()| fdatasync(&probe).inspect_err(|_| self.is_damaged.store(true, Ordering::Release));
+        locked.and_then(sync).map_err(|error| self.failed(error))?;
         self.place.store.change(|record| {
             // Not earlier, or an open on this host could come in between. Not later, or the destination would find the file locked.
             drop(probe);
-            record.iter_mut().for_each(|record| record.give_back(&self.place.me));
+            if let Some(record) = record {
+                record.expire(now());
+                record.give_back(&self.place.me);
+            }
         })?;
         self.ended.cancel();
         Ok(())

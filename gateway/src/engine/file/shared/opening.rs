@@ -131,7 +131,7 @@ impl Place {
             Obstacle::Over => return self.over(),
             Obstacle::Holder(holder) if takes => format!(
                 "the source has not confirmed that it no longer writes the file: path={path} source={holder}; its gateway must run, and \
-                 its export must answer or end; use --force only if that host is off"
+                 its export must answer or end, see its log; use --force only if that host is off"
             ),
             Obstacle::Holder(holder) => format!(
                 "file is in use by another gateway: path={path} holder={holder}; end its export, use --migrate to move its guest, or \
@@ -144,6 +144,6 @@ impl Place {
     }
 }
 
-fn now() -> UnixTime {
+pub(super) fn now() -> UnixTime {
     UnixTime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
 }

@@ -110,6 +110,13 @@ impl Record {
         }
     }
 
+    /// Forgets an asker that has died before the holder heard it.
+    pub(super) fn expire(&mut self, now: UnixTime) {
+        if self.state == State::Held {
+            self.asker.take_if(|(_, until)| now >= *until);
+        }
+    }
+
     /// Begins to yield if somebody asks. Returns whether the session of `me` in `epoch` goes on.
     pub(super) fn answer(&mut self, me: &Name, epoch: Epoch) -> bool {
         let has_it = self.holder == *me && self.epoch == epoch && self.state == State::Held;

@@ -41,8 +41,12 @@ fn an_asker_that_gives_up_or_dies_keeps_nobody_away() {
     record.withdraw(&b);
     assert!(record.answer(&a, FIRST));
     record.ask(&b, NOW);
-    record.give_back(&a);
     let later = UnixTime(NOW.0 + KEPT_SECONDS);
+    record.expire(later);
+    assert!(record.answer(&a, FIRST));
+    record.ask(&b, NOW);
+    record.expire(NOW);
+    record.give_back(&a);
     let again = claim(Some(&record), &a, Claim::Open, false, later).expect("is no longer kept");
     assert_eq!(get(&again, &b, Claim::Take(FIRST)), Err(Obstacle::Over));
 }
