@@ -49,7 +49,8 @@ pub struct Device {
     /// The front-end has the current config space.
     space_known: bool,
     features: u64,
-    protocol: u64,
+    /// The protocol features; `None` until the front-end names or uses any.
+    protocol: Option<u64>,
     memory: Arc<GuestMemory>,
     log: Option<Arc<DirtyLog>>,
     inflight: Option<Arc<InflightRegion>>,
@@ -69,7 +70,7 @@ impl Device {
             space: config::config_space(export, shape.queues),
             space_known: false,
             features: 0,
-            protocol: 0,
+            protocol: None,
             memory: Arc::default(),
             log: None,
             inflight: None,
@@ -84,9 +85,11 @@ impl Device {
     /// # Errors
     /// The request is refused, and the front-end asked for no reply: the connection must be closed.
     pub fn message(&mut self, header: &Header, request: Request) -> Result<Turn, Refusal> {
-        // Replies follow the features that were negotiated before this message.
-        let told = self.refuse(header);
-        match self.obey(header.request, request) {
+        // Protocol features do not apply to the message that sets them.
+        let before = matches!(request, Request::SetProtocolFeatures(_)).then(|| self.refuse(header));
+        let result = self.obey(header.request, request);
+        let told = before.unwrap_or_else(|| self.refuse(header));
+        match result {
             Ok(turn) if told.is_none() || turn.reply.is_some() => Ok(turn),
             Ok(turn) => Ok(Turn { reply: Some(Reply::acknowledge(header.request, true)), ..turn }),
             Err(refusal) => match told {
@@ -98,9 +101,8 @@ impl Device {
 
     /// The reply that refuses a message, if the front-end waits for one (VHOST_USER_PROTOCOL_F_REPLY_ACK).
     pub fn refuse(&self, header: &Header) -> Option<Reply> {
-        let waits = header.need_reply
-            && self.protocol & config::PROTOCOL_REPLY_ACK != 0
-            && !Request::has_reply(header.request);
+        let waits =
+            header.need_reply && self.has(config::PROTOCOL_REPLY_ACK) && !Request::has_reply(header.request);
         waits.then(|| Reply::acknowledge(header.request, false))
     }
 
@@ -153,8 +155,15 @@ impl Device {
         }
     }
 
-    fn needs(&self, protocol: u64) -> Result<(), Refusal> {
-        if self.protocol & protocol == 0 { Err(Refusal::NotNegotiated(protocol)) } else { Ok(()) }
+    fn has(&self, protocol: u64) -> bool {
+        self.protocol.is_some_and(|agreed| agreed & protocol == protocol)
+    }
+
+    /// A front-end that uses a protocol feature without having set any has negotiated with an earlier nebd, and gets all. QEMU 7.2
+    /// reconnects without a handshake if its disk is not started yet.
+    fn needs(&mut self, protocol: u64) -> Result<(), Refusal> {
+        self.protocol.get_or_insert(config::PROTOCOL_FEATURES);
+        if self.has(protocol) { Ok(()) } else { Err(Refusal::NotNegotiated(protocol)) }
     }
 
     /// SET_OWNER on a connection in use: the front-end begins again, as QEMU does for another device, and will send everything anew.
@@ -196,7 +205,7 @@ impl Device {
     fn set_protocol_features(&mut self, features: u64) -> Result<Turn, Refusal> {
         match features & !config::PROTOCOL_FEATURES {
             0 => {
-                self.protocol = features;
+                self.protocol = Some(features);
                 Ok(Turn::default())
             }
             unknown => Err(Refusal::ProtocolFeatures(unknown)),
@@ -479,7 +488,7 @@ impl Device {
     /// The socket for messages to the front-end, if it wants to hear of changes.
     pub fn channel(&self) -> Option<BorrowedFd<'_>> {
         let wanted = config::PROTOCOL_BACKEND_REQ | config::PROTOCOL_CONFIG;
-        self.channel.as_ref().filter(|_| self.protocol & wanted == wanted).map(AsFd::as_fd)
+        self.channel.as_ref().filter(|_| self.has(wanted)).map(AsFd::as_fd)
     }
 
     /// Closes that socket, because it does not work.

@@ -275,6 +275,7 @@ fn acknowledgements_are_sent_only_where_they_are_awaited() {
 #[test]
 fn messages_of_features_that_were_not_negotiated_are_refused() {
     let mut device = Device::fresh(false);
+    device.does(Request::SetProtocolFeatures(0));
     let wish = InflightPlace { bytes: 128, offset: 0, queues: 1, queue_size: 4 };
     for request in [
         Request::GetMaxMemSlots,
@@ -614,4 +615,18 @@ fn a_migration_waits_for_held_queues() {
     assert!(device.holds_up_migration());
     device.release().expect("starts");
     assert!(!device.holds_up_migration());
+}
+
+/// QEMU 7.2 does so if nebd was restarted before the disk was started, as at the destination of a migration.
+#[test]
+fn a_front_end_that_reconnects_without_a_handshake_is_served() {
+    let mut device = Device::fresh(false);
+    device.does(Request::SetFeatures(MODERN));
+    device.does(Request::GetInflightFd(InflightPlace { bytes: 0, offset: 0, queues: 4, queue_size: SIZE }));
+    // It waits for the acknowledgements that it negotiated with the earlier nebd.
+    for device in [&mut device, &mut Device::fresh(false)] {
+        let added = device.say(Request::AddMemReg(place(0, BYTES), file(BYTES)), true).expect("is taken");
+        assert_eq!(number_of(&added), 0);
+    }
+    assert!(device.run(0).record.is_some());
 }
