@@ -9,11 +9,12 @@
 use crate::nbd::budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::nbd::errno::nbd_error;
 use crate::nbd::handshake::{Handshake, Step};
-use crate::nbd::protocol::REQUEST_BYTES;
+use crate::nbd::long;
+use crate::nbd::protocol::EXTENDED_REQUEST_BYTES;
 use crate::nbd::receive::{DIRECT_MIN, read_direct};
-use crate::nbd::reply;
+use crate::nbd::reply::{self, To};
 use crate::nbd::send_queue::SendQueue;
-use crate::nbd::transmission::{Agreed, Event, Incoming, Room, Ticket, Transmission};
+use crate::nbd::transmission::{Agreed, Event, Incoming, Room, Style, Ticket, Transmission};
 use crate::nbd::volume::{Answer, Asked, Origin, Volume};
 use crate::socket::{READS_PER_TURN, Received, read_after};
 use rustix::event::epoll::EventFlags;
@@ -206,14 +207,15 @@ impl Connection {
                 _ => None,
             };
             let socket = self.socket.as_fd();
-            let (direct, received) =
-                match payload.filter(|(payload, have)| payload.length() - have >= DIRECT_MIN) {
-                    Some((payload, have)) => read_direct(socket, payload, have, &mut scratch[..offered])?,
-                    None => {
-                        let offered = offered.max(self.partial.len() + REQUEST_BYTES).min(scratch.len());
-                        (0, read_after(socket, &mut self.partial, &mut scratch[..offered])?)
-                    }
-                };
+            let (direct, received) = match payload
+                .filter(|(payload, have)| payload.length() - have >= DIRECT_MIN)
+            {
+                Some((payload, have)) => read_direct(socket, payload, have, &mut scratch[..offered])?,
+                None => {
+                    let offered = offered.max(self.partial.len() + EXTENDED_REQUEST_BYTES).min(scratch.len());
+                    (0, read_after(socket, &mut self.partial, &mut scratch[..offered])?)
+                }
+            };
             let drained = match received {
                 Received::Nothing => return Ok(()),
                 Received::Closed => {
@@ -280,18 +282,28 @@ impl Connection {
         self.fenced = matches!(self.phase, Phase::Transmission(_));
     }
 
-    /// Answers a request that this connection submitted.
-    pub fn answer(&mut self, ticket: &Ticket, result: Result<Answer, Fault>, now: Instant) {
+    /// Answers a request of this connection that has just left the in-flight table. If it was a piece of a [`long`] one, the next piece
+    /// takes its place there instead.
+    pub fn answer(&mut self, ticket: &Ticket, mut result: Result<Answer, Fault>, volume: &mut Volume) {
+        if let Some(ticket) = result.as_mut().ok().and_then(|answer| long::next(ticket, answer)) {
+            if ticket.op != BlockOp::Status {
+                return self.admit(volume, Incoming { ticket, data: None });
+            }
+            // Without a buffer, a status ends with what it has found.
+            if let Some(data) = volume.area.take(ticket.data_bytes() as usize) {
+                return self.admit(volume, Incoming { ticket, data: Some(data) });
+            }
+        }
         self.close(ticket);
         if self.out.is_empty() {
-            self.is_active(now);
+            self.is_active(volume.now);
         }
-        let structured = self.structured();
+        let to = To::of(self.style(), ticket);
         match result {
-            Ok(Answer::Done) => reply::done(&mut self.out, ticket.cookie),
-            Ok(Answer::Data(data)) => reply::data(&mut self.out, structured, ticket, &data),
-            Ok(Answer::Piped(data)) => reply::piped(&mut self.out, structured, ticket, data),
-            Ok(Answer::Extents(extents)) => reply::status(&mut self.out, ticket, &extents),
+            Ok(Answer::Done) => reply::done(&mut self.out, to),
+            Ok(Answer::Data(data)) => reply::data(&mut self.out, to, ticket, &data),
+            Ok(Answer::Piped(data)) => reply::piped(&mut self.out, to, ticket, data),
+            Ok(Answer::Extents(extents)) => reply::status(&mut self.out, to, ticket, &extents),
             Err(fault) => self.fail(ticket, fault),
         }
     }
@@ -337,15 +349,18 @@ impl Connection {
         self.open_bytes -= ticket.holds();
     }
 
-    fn structured(&self) -> bool {
-        matches!(&self.phase, Phase::Transmission(machine) if machine.agreed().structured)
+    fn style(&self) -> Style {
+        match &self.phase {
+            Phase::Handshake { .. } => Style::Simple,
+            Phase::Transmission(machine) => machine.agreed().style,
+        }
     }
 
     fn fail(&mut self, ticket: &Ticket, fault: Fault) {
         let read_at = (ticket.op == BlockOp::Read).then(|| ticket.range.offset());
-        let structured = self.structured();
+        let to = To::of(self.style(), ticket);
         let error = nbd_error(ticket.op, fault);
-        reply::failed(&mut self.out, structured, ticket.cookie, error, &fault.to_string(), read_at);
+        reply::failed(&mut self.out, to, error, &fault.to_string(), read_at);
     }
 
     /// Handles `input`, and keeps the part that cannot be handled yet.
@@ -419,14 +434,14 @@ impl Connection {
                 self.submit(volume, incoming);
             }
             Event::Nothing(ticket) if ticket.op == BlockOp::Read => {
-                reply::nothing(&mut self.out, machine.agreed().structured, ticket.cookie);
+                reply::nothing(&mut self.out, To::of(machine.agreed().style, &ticket));
             }
-            Event::Nothing(ticket) => reply::done(&mut self.out, ticket.cookie),
+            Event::Nothing(ticket) => reply::done(&mut self.out, To::of(machine.agreed().style, &ticket)),
             Event::Refused(refused) => {
-                let structured = machine.agreed().structured;
+                let to = To { style: machine.agreed().style, cookie: refused.cookie, offset: refused.offset };
                 // An invalid range has no offset within it that could be reported.
                 let text = refused.fault.to_string();
-                reply::failed(&mut self.out, structured, refused.cookie, refused.error, &text, None);
+                reply::failed(&mut self.out, to, refused.error, &text, None);
                 volume.metrics.refused(refused.fault);
             }
             Event::Disconnect => (self.ending, self.said_goodbye) = (true, true),
@@ -437,7 +452,7 @@ impl Connection {
 
     /// Gives a request to the volume, or parks it until there is room.
     fn submit(&mut self, volume: &mut Volume, incoming: Incoming) {
-        let Incoming { ticket, fua, data } = incoming;
+        let ticket = incoming.ticket;
         if self.fenced {
             volume.budget.unpark(self.id);
             let result = volume
@@ -445,19 +460,23 @@ impl Connection {
                 .unflushed()
                 .fenced(ticket.op)
                 .inspect_err(|fault| volume.metrics.refused(*fault));
-            return self.answer(&ticket, result.map(|()| Answer::Done), volume.now);
+            return self.answer(&ticket, result.map(|()| Answer::Done), volume);
         }
         if !volume.budget.may_enter(self.id) || !volume.inflight.has_room(ticket.op, ticket.range) {
             volume.budget.park(self.id);
-            self.parked = Some(Incoming { ticket, fua, data });
+            self.parked = Some(incoming);
             self.stalled = true;
             return;
         }
         volume.budget.unpark(self.id);
+        self.admit(volume, incoming);
+    }
+
+    fn admit(&self, volume: &mut Volume, Incoming { ticket, data }: Incoming) {
         let origin = Origin { connection: self.id, ticket };
         let asked = Asked { origin, data: data.map(Rc::new) };
         // Two clients with the same number would only share what the volume's limits leave to one.
         let client = self.id.0 as u16;
-        volume.inflight.admit_of(client, ticket.op, ticket.range, fua, asked, volume.now);
+        volume.inflight.admit_of(client, ticket.op, long::piece(&ticket), ticket.fua, asked, volume.now);
     }
 }

@@ -628,7 +628,7 @@ impl EventLoop {
     }
 }
 
-/// Answers a client's request. If the client has disconnected, only its memory is released.
+/// Answers a client's request. If the client has disconnected, only its memory is released, and a long request goes no further.
 fn answer(
     connections: &mut BTreeMap<ConnectionId, Connection>,
     volume: &mut Volume,
@@ -636,7 +636,7 @@ fn answer(
     result: Result<Answer, Fault>,
 ) {
     match connections.get_mut(&origin.connection) {
-        Some(connection) => connection.answer(&origin.ticket, result, volume.now),
+        Some(connection) => connection.answer(&origin.ticket, result, volume),
         None => volume.budget.buried(origin.ticket.holds()),
     }
 }

@@ -7,7 +7,7 @@
 use crate::export::Export;
 use crate::nbd::protocol::*;
 use crate::nbd::send_queue::SendQueue;
-use crate::nbd::transmission::Agreed;
+use crate::nbd::transmission::{Agreed, Style};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, REQUEST_BYTES_MAX};
 use std::fmt;
 
@@ -47,6 +47,8 @@ pub enum Violation {
     TooMany,
     /// EXPORT_NAME for an unknown export. This option has no error reply.
     UnknownExport,
+    /// EXPORT_NAME from a client with extended headers, which must use GO.
+    ExtendedWithoutGo,
 }
 
 impl fmt::Display for Violation {
@@ -57,6 +59,7 @@ impl fmt::Display for Violation {
             Self::NotFixed(option) => write!(f, "option without fixed newstyle: option={option}"),
             Self::TooLong(bytes) => write!(f, "option too long: bytes={bytes} limit={DRAIN_MAX}"),
             Self::TooMany => write!(f, "too many options: limit={OPTIONS_MAX}"),
+            Self::ExtendedWithoutGo => write!(f, "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME"),
             Self::UnknownExport => write!(f, "export name is not served here"),
         }
     }
@@ -75,7 +78,7 @@ pub struct Handshake {
     state: State,
     fixed: bool,
     no_zeroes: bool,
-    structured: bool,
+    style: Style,
     /// The export name for which the client last selected base:allocation.
     allocation_for: Option<String>,
     options: u32,
@@ -91,7 +94,7 @@ impl Handshake {
             state: State::ClientFlags,
             fixed: false,
             no_zeroes: false,
-            structured: false,
+            style: Style::Simple,
             allocation_for: None,
             options: 0,
         }
@@ -195,11 +198,16 @@ impl Handshake {
                 reply(out, option, REP_SERVER, &[&prefixed(&export.name), export.description.as_bytes()]);
                 reply(out, option, REP_ACK, &[]);
             }
-            OPT_STRUCTURED_REPLY if data.is_empty() => {
-                self.structured = true;
+            OPT_STRUCTURED_REPLY if data.is_empty() && self.style == Style::Extended => {
+                refuse(out, option, REP_ERR_EXT_HEADER_REQD, "extended headers are negotiated already");
+            }
+            OPT_STRUCTURED_REPLY | OPT_EXTENDED_HEADERS if data.is_empty() => {
+                self.style = if option == OPT_EXTENDED_HEADERS { Style::Extended } else { Style::Structured };
                 reply(out, option, REP_ACK, &[]);
             }
-            OPT_LIST | OPT_STRUCTURED_REPLY => refuse(out, option, REP_ERR_INVALID, "option takes no data"),
+            OPT_LIST | OPT_STRUCTURED_REPLY | OPT_EXTENDED_HEADERS => {
+                refuse(out, option, REP_ERR_INVALID, "option takes no data")
+            }
             OPT_INFO | OPT_GO => return self.info(option, data, export, out),
             OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => self.meta_context(option, data, export, out),
             _ => refuse_unknown(out, option),
@@ -208,6 +216,9 @@ impl Handshake {
     }
 
     fn export_name(&self, data: &[u8], export: &Export, out: &mut SendQueue) -> Step {
+        if self.style == Style::Extended {
+            return Step::Violation(Violation::ExtendedWithoutGo);
+        }
         let Some(name) = name(data).filter(|name| export.answers_to(name)) else {
             return Step::Violation(Violation::UnknownExport);
         };
@@ -221,8 +232,8 @@ impl Handshake {
 
     fn agreed(&self, name: &str) -> Agreed {
         Agreed {
-            structured: self.structured,
-            allocation: self.structured && self.allocation_for.as_deref() == Some(name),
+            style: self.style,
+            allocation: self.style.has_chunks() && self.allocation_for.as_deref() == Some(name),
         }
     }
 
@@ -232,7 +243,7 @@ impl Handshake {
         if !export.read_only {
             flags |= FLAG_SEND_FAST_ZERO;
         }
-        if self.structured {
+        if self.style.has_chunks() {
             flags |= FLAG_SEND_DF;
         }
         flags
@@ -270,7 +281,7 @@ impl Handshake {
     /// NBD_OPT_LIST_META_CONTEXT and NBD_OPT_SET_META_CONTEXT.
     fn meta_context(&mut self, option: u32, data: &[u8], export: &Export, out: &mut SendQueue) {
         let set = option == OPT_SET_META_CONTEXT;
-        if !self.structured {
+        if !self.style.has_chunks() {
             return refuse(out, option, REP_ERR_INVALID, "negotiate structured replies first");
         }
         let Some((name, queries)) = context_query(data) else {
@@ -386,6 +397,7 @@ fn is_known(option: u32) -> bool {
             | OPT_STRUCTURED_REPLY
             | OPT_LIST_META_CONTEXT
             | OPT_SET_META_CONTEXT
+            | OPT_EXTENDED_HEADERS
     )
 }
 

@@ -7,20 +7,40 @@
 use crate::export::Export;
 use crate::nbd::area::{Area, Buffer, page_bytes};
 use crate::nbd::errno::{NbdError, nbd_error};
+use crate::nbd::long;
 use crate::nbd::protocol::*;
 use spline_types::limits::REQUEST_BYTES_MAX;
-use spline_types::{BlockOp, ByteRange, Fault, Invalid};
+use spline_types::{BlockOp, ByteRange, Extent, Fault, Invalid};
 use std::fmt;
 use std::rc::Rc;
 
-/// Longest payload of a refused write that is skipped, bytes. A longer one ends the connection.
+/// Longest payload of a refused compact write that is skipped, bytes. A longer one ends the connection.
 pub const DRAIN_MAX: u32 = 2 * REQUEST_BYTES_MAX;
+
+/// The form of requests and replies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Style {
+    /// Compact requests, simple replies.
+    #[default]
+    Simple,
+    /// Compact requests, structured replies.
+    Structured,
+    /// Extended headers, with lengths of 64 bits.
+    Extended,
+}
+
+impl Style {
+    /// Whether reads, errors and block status are answered in chunks.
+    pub fn has_chunks(self) -> bool {
+        self != Self::Simple
+    }
+}
 
 /// What the handshake agreed upon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Agreed {
-    /// Structured replies.
-    pub structured: bool,
+    /// The form of requests and replies.
+    pub style: Style,
     /// Block status with base:allocation.
     pub allocation: bool,
 }
@@ -34,6 +54,10 @@ pub struct Ticket {
     pub op: BlockOp,
     /// Where.
     pub range: ByteRange,
+    /// The front of the range that earlier pieces of a [`long`] request have covered; for a status, with its state.
+    pub done: Extent,
+    /// The write must be durable before it is answered.
+    pub fua: bool,
     /// A read's answer must be one chunk (NBD_CMD_FLAG_DF).
     pub one_chunk: bool,
     /// A status's answer must be one extent (NBD_CMD_FLAG_REQ_ONE).
@@ -64,8 +88,6 @@ impl Ticket {
 pub struct Incoming {
     /// How to answer the request. Also holds its operation and range.
     pub ticket: Ticket,
-    /// The write must be durable before it is answered.
-    pub fua: bool,
     /// A write's data, or the buffer for the result of a read or a status, of [`Ticket::data_bytes`]. `None` for other requests.
     pub data: Option<Buffer>,
 }
@@ -75,6 +97,8 @@ pub struct Incoming {
 pub struct Refused {
     /// The client's id for the request.
     pub cookie: u64,
+    /// The offset that it named.
+    pub offset: u64,
     /// The error number in the reply.
     pub error: NbdError,
     /// The reason, for the text of a structured reply.
@@ -116,15 +140,15 @@ pub enum Event {
 pub enum Violation {
     /// Bytes that are not a request.
     Magic(u32),
-    /// A refused write whose data is too long to be skipped.
-    Payload(u32),
+    /// A payload that is too long to be skipped.
+    Payload(u64),
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Magic(magic) => write!(f, "not a request: magic={magic:#x}"),
-            Self::Payload(bytes) => write!(f, "write is too long: bytes={bytes} limit={DRAIN_MAX}"),
+            Self::Payload(bytes) => write!(f, "payload is too long: bytes={bytes} limit={REQUEST_BYTES_MAX}"),
         }
     }
 }
@@ -156,7 +180,9 @@ struct Raw {
     command: u16,
     cookie: u64,
     offset: u64,
-    length: u32,
+    length: u64,
+    /// Bytes that follow the header.
+    payload: u32,
 }
 
 impl Transmission {
@@ -232,27 +258,31 @@ impl Transmission {
     }
 
     fn header(&mut self, input: &[u8], export: &Export, room: Room<'_>) -> (usize, Event) {
-        let Some(head) = input.first_chunk::<REQUEST_BYTES>() else { return (0, Event::NeedMore) };
-        let raw = match Raw::parse(head) {
+        let extended = self.agreed.style == Style::Extended;
+        let used = if extended { EXTENDED_REQUEST_BYTES } else { REQUEST_BYTES };
+        let Some((head, length)) = input.get(..used).and_then(<[u8]>::split_first_chunk) else {
+            return (0, Event::NeedMore);
+        };
+        let raw = match Raw::parse(head, length, extended) {
             Ok(raw) => raw,
-            Err(violation) => return (REQUEST_BYTES, Event::Violation(violation)),
+            Err(violation) => return (used, Event::Violation(violation)),
         };
         if raw.command == CMD_DISC {
-            return (REQUEST_BYTES, Event::Disconnect);
+            return (used, Event::Disconnect);
         }
         match self.check(&raw, export) {
             Err(fault) => match self.refuse(&raw, fault) {
-                // The data of a refused write follows its header.
+                // The payload of a refused request follows its header.
                 Event::NeedMore => {
-                    let (taken, event) = self.advance(&input[REQUEST_BYTES..], export, room);
-                    (REQUEST_BYTES + taken, event)
+                    let (taken, event) = self.advance(&input[used..], export, room);
+                    (used + taken, event)
                 }
-                event => (REQUEST_BYTES, event),
+                event => (used, event),
             },
-            Ok((ticket, _)) if ticket.range.is_empty() && ticket.op != BlockOp::Flush => {
-                (REQUEST_BYTES, Event::Nothing(ticket))
+            Ok(ticket) if ticket.range.is_empty() && ticket.op != BlockOp::Flush => {
+                (used, Event::Nothing(ticket))
             }
-            Ok((ticket, fua)) => {
+            Ok(ticket) => {
                 if room.requests == 0 || ticket.holds() > room.bytes {
                     return (0, Event::Full);
                 }
@@ -263,37 +293,35 @@ impl Transmission {
                         None => return (0, Event::Full),
                     },
                 };
-                let incoming = Incoming { ticket, fua, data };
+                let incoming = Incoming { ticket, data };
                 if ticket.op != BlockOp::Write {
-                    return (REQUEST_BYTES, Event::Request(incoming));
+                    return (used, Event::Request(incoming));
                 }
                 self.state = State::Payload { incoming, have: 0 };
-                let (taken, event) = self.advance(&input[REQUEST_BYTES..], export, room);
-                (REQUEST_BYTES + taken, event)
+                let (taken, event) = self.advance(&input[used..], export, room);
+                (used + taken, event)
             }
         }
     }
 
     fn refuse(&mut self, raw: &Raw, fault: Fault) -> Event {
         let op = raw.op().unwrap_or(BlockOp::Flush);
-        let refused = Refused { cookie: raw.cookie, error: nbd_error(op, fault), fault };
-        if op != BlockOp::Write || raw.length == 0 {
+        let refused = Refused { cookie: raw.cookie, offset: raw.offset, error: nbd_error(op, fault), fault };
+        if raw.payload == 0 {
             return Event::Refused(refused);
         }
-        if raw.length > DRAIN_MAX {
-            return Event::Violation(Violation::Payload(raw.length));
-        }
-        self.state = State::Drain { refused, left: raw.length };
+        self.state = State::Drain { refused, left: raw.payload };
         Event::NeedMore
     }
 
     /// Checks a request against the export. No later code checks it again (proto.md, "Request types" and "Error values").
-    fn check(&self, raw: &Raw, export: &Export) -> Result<(Ticket, bool), Fault> {
+    fn check(&self, raw: &Raw, export: &Export) -> Result<Ticket, Fault> {
         let op = raw.op().ok_or(Fault::Invalid(Invalid::Flags))?;
         // The specification allows FUA with every command.
         let known = CMD_FLAG_FUA
             | match op {
-                BlockOp::Read if self.agreed.structured => CMD_FLAG_DF,
+                BlockOp::Read if self.agreed.style.has_chunks() => CMD_FLAG_DF,
+                BlockOp::Write if self.agreed.style == Style::Extended => CMD_FLAG_PAYLOAD_LEN,
                 BlockOp::WriteZeroes { .. } => CMD_FLAG_NO_HOLE | CMD_FLAG_FAST_ZERO,
                 BlockOp::Status => CMD_FLAG_REQ_ONE,
                 _ => 0,
@@ -313,34 +341,43 @@ impl Transmission {
         if op.modifies() && export.read_only {
             return Err(Fault::ReadOnly);
         }
-        let range = ByteRange::new(raw.offset, raw.length.into()).ok_or(Fault::Invalid(Invalid::PastEnd))?;
+        let range = ByteRange::new(raw.offset, raw.length).ok_or(Fault::Invalid(Invalid::PastEnd))?;
         export.geometry.check(op, range)?;
-        let ticket = Ticket {
+        Ok(Ticket {
             cookie: raw.cookie,
             op,
             range,
+            done: long::NOTHING,
+            fua: op.modifies() && raw.flags & CMD_FLAG_FUA != 0,
             one_chunk: raw.flags & CMD_FLAG_DF != 0,
             one_extent: raw.flags & CMD_FLAG_REQ_ONE != 0,
-        };
-        Ok((ticket, op.modifies() && raw.flags & CMD_FLAG_FUA != 0))
+        })
     }
 }
 
 impl Raw {
-    fn parse(head: &[u8; REQUEST_BYTES]) -> Result<Self, Violation> {
+    /// Both forms of a header have the same fields, and differ in the size of the last one, `length`.
+    fn parse(head: &[u8; 24], length: &[u8], extended: bool) -> Result<Self, Violation> {
         let [m0, m1, m2, m3, f0, f1, c0, c1, rest @ ..] = *head;
         let magic = u32::from_be_bytes([m0, m1, m2, m3]);
-        if magic != REQUEST_MAGIC {
+        if magic != if extended { EXTENDED_REQUEST_MAGIC } else { REQUEST_MAGIC } {
             return Err(Violation::Magic(magic));
         }
-        let [k0, k1, k2, k3, k4, k5, k6, k7, o0, o1, o2, o3, o4, o5, o6, o7, l0, l1, l2, l3] = rest;
-        Ok(Self {
-            flags: u16::from_be_bytes([f0, f1]),
-            command: u16::from_be_bytes([c0, c1]),
-            cookie: u64::from_be_bytes([k0, k1, k2, k3, k4, k5, k6, k7]),
-            offset: u64::from_be_bytes([o0, o1, o2, o3, o4, o5, o6, o7]),
-            length: u32::from_be_bytes([l0, l1, l2, l3]),
-        })
+        let (flags, command) = (u16::from_be_bytes([f0, f1]), u16::from_be_bytes([c0, c1]));
+        let length = length.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let (has_payload, limit) = match extended {
+            // QEMU 10.0 sends its writes without the flag that the specification demands.
+            true => (command == CMD_WRITE || flags & CMD_FLAG_PAYLOAD_LEN != 0, REQUEST_BYTES_MAX),
+            false => (command == CMD_WRITE, DRAIN_MAX),
+        };
+        let payload = match has_payload {
+            true if length > limit.into() => return Err(Violation::Payload(length)),
+            true => length as u32,
+            false => 0,
+        };
+        let [k0, k1, k2, k3, k4, k5, k6, k7, offset @ ..] = rest;
+        let cookie = u64::from_be_bytes([k0, k1, k2, k3, k4, k5, k6, k7]);
+        Ok(Self { flags, command, cookie, offset: u64::from_be_bytes(offset), length, payload })
     }
 
     /// The operation of the command; `None` if it is unknown.

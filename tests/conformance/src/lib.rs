@@ -9,6 +9,7 @@
 //! Must never know: how Spline works.
 
 pub mod disk;
+pub mod extended;
 pub mod guest;
 pub mod place;
 pub mod raw;

@@ -51,6 +51,8 @@ pub mod rep {
     pub const ERR_UNKNOWN: u32 = (1 << 31) + 6;
     /// The option is too large.
     pub const ERR_TOO_BIG: u32 = (1 << 31) + 9;
+    /// The option does not go with the choice of headers.
+    pub const ERR_EXT_HEADER_REQD: u32 = (1 << 31) + 10;
 }
 
 /// Commands of the transmission phase (NBD proto.md, "Request types").

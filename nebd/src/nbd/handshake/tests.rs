@@ -76,7 +76,7 @@ fn go_tells_what_was_asked_for() {
     let (mut machine, mut out) = started(3);
     let wanted = [INFO_NAME, INFO_DESCRIPTION, INFO_BLOCK_SIZE, 999];
     let (step, replies) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"", &wanted)));
-    assert_eq!(step, Step::Enter(Agreed { structured: false, allocation: false }));
+    assert_eq!(step, Step::Enter(Agreed { style: Style::Simple, allocation: false }));
     assert_eq!(kinds(&replies), [REP_INFO, REP_INFO, REP_INFO, REP_INFO, REP_ACK]);
     assert_eq!(replies[0].2, b"\0\0\0\0\0\0\x40\0\0\0\x0d\x6d", "export: size and flags");
     assert_eq!(replies[1].2, b"\0\x01disk0");
@@ -139,7 +139,7 @@ fn contexts_need_structured_replies_and_the_same_export() {
         assert_eq!(kinds(&feed(&mut machine, &mut out, &list).1), expected);
     }
     let (step, _) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"disk0", &[])));
-    assert_eq!(step, Step::Enter(Agreed { structured: true, allocation: true }));
+    assert_eq!(step, Step::Enter(Agreed { style: Style::Structured, allocation: true }));
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn the_last_selection_of_contexts_counts() {
         feed(&mut machine, &mut out, &option(OPT_SET_META_CONTEXT, &first));
         feed(&mut machine, &mut out, &option(OPT_SET_META_CONTEXT, &last));
         let (step, _) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"disk0", &[])));
-        assert_eq!(step, Step::Enter(Agreed { structured: true, allocation: false }));
+        assert_eq!(step, Step::Enter(Agreed { style: Style::Structured, allocation: false }));
     }
 }
 
@@ -164,7 +164,7 @@ fn malformed_options_are_refused_and_the_client_may_go_on() {
         (OPT_LIST, b"x".to_vec(), REP_ERR_INVALID),
         (OPT_STRUCTURED_REPLY, b"x".to_vec(), REP_ERR_INVALID),
         (5, Vec::new(), REP_ERR_UNSUP),
-        (11, Vec::new(), REP_ERR_UNSUP),
+        (12, Vec::new(), REP_ERR_UNSUP),
         (0, Vec::new(), REP_ERR_UNSUP),
         (u32::MAX, vec![0; 4096], REP_ERR_UNSUP),
         (OPT_GO, Vec::new(), REP_ERR_INVALID),
@@ -276,7 +276,7 @@ proptest! {
     fn how_bytes_are_cut_does_not_matter(cuts in proptest::collection::vec(1usize..2000, 1..20)) {
         let bytes = conversation();
         let whole = converse(&bytes, &mut std::iter::repeat(usize::MAX >> 1));
-        prop_assert_eq!(&whole.1, &Step::Enter(Agreed { structured: true, allocation: true }));
+        prop_assert_eq!(&whole.1, &Step::Enter(Agreed { style: Style::Structured, allocation: true }));
         prop_assert_eq!(&converse(&bytes, &mut std::iter::repeat(1)), &whole);
         prop_assert_eq!(&converse(&bytes, &mut cuts.iter().copied().cycle()), &whole);
     }

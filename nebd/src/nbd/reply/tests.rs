@@ -10,9 +10,15 @@ fn ticket(offset: u64, length: usize) -> Ticket {
         cookie: 0x0102_0304_0506_0708,
         op: BlockOp::Read,
         range: ByteRange::new(offset, length as u64).expect("fits"),
+        done: crate::nbd::long::NOTHING,
+        fua: false,
         one_chunk: false,
         one_extent: false,
     }
+}
+
+fn to(structured: bool, cookie: u64) -> To {
+    To { style: if structured { Style::Structured } else { Style::Simple }, cookie, offset: 0 }
 }
 
 #[derive(Debug, PartialEq)]
@@ -43,15 +49,15 @@ fn read_reply(structured: bool, ticket: &Ticket, bytes: &[u8]) -> Vec<u8> {
     let mut out = SendQueue::default();
     let buffer = Area::create(1 << 20).expect("creates").take(bytes.len()).expect("fits");
     buffer.write(0, bytes);
-    data(&mut out, structured, ticket, &Rc::new(buffer));
+    data(&mut out, to(structured, ticket.cookie), ticket, &Rc::new(buffer));
     out.take()
 }
 
 #[test]
 fn golden_simple_replies() {
     let mut out = SendQueue::default();
-    done(&mut out, 5);
-    failed(&mut out, false, 6, NbdError::NoSpace, "no space", None);
+    done(&mut out, to(false, 5));
+    failed(&mut out, to(false, 6), NbdError::NoSpace, "no space", None);
     assert_eq!(
         out.take(),
         b"\x67\x44\x66\x98\0\0\0\0\0\0\0\0\0\0\0\x05\x67\x44\x66\x98\0\0\0\x1c\0\0\0\0\0\0\0\x06"
@@ -63,8 +69,8 @@ fn golden_simple_replies() {
 #[test]
 fn golden_error_chunks() {
     let (mut out, cookie) = (SendQueue::default(), ticket(0, 0).cookie);
-    failed(&mut out, true, cookie, NbdError::Io, "why", Some(0x1000));
-    failed(&mut out, true, cookie, NbdError::Perm, "no", None);
+    failed(&mut out, to(true, cookie), NbdError::Io, "why", Some(0x1000));
+    failed(&mut out, to(true, cookie), NbdError::Perm, "no", None);
     let chunks = chunks(&out.take());
     assert_eq!(
         (chunks[0].kind, &chunks[0].payload[..]),
@@ -83,7 +89,7 @@ fn status_tells_extents_and_keeps_to_one_if_asked() {
         (true, &b"\0\0\0\x01\0\0\x10\0\0\0\0\x03"[..]),
     ] {
         let mut out = SendQueue::default();
-        status(&mut out, &Ticket { one_extent, ..ticket(0, 8192) }, &extents);
+        status(&mut out, to(true, ticket(0, 0).cookie), &Ticket { one_extent, ..ticket(0, 8192) }, &extents);
         let chunks = chunks(&out.take());
         assert_eq!((chunks[0].kind, &chunks[0].payload[..]), (REPLY_TYPE_BLOCK_STATUS, expected));
     }
@@ -104,10 +110,10 @@ fn zeros_become_holes_unless_one_chunk_is_wanted() {
 #[test]
 fn a_read_of_nothing_is_answered_without_content() {
     let mut out = SendQueue::default();
-    nothing(&mut out, true, ticket(0, 0).cookie);
+    nothing(&mut out, to(true, ticket(0, 0).cookie));
     let chunks = chunks(&out.take());
     assert_eq!((chunks.len(), chunks[0].kind, chunks[0].last), (1, REPLY_TYPE_NONE, true));
-    nothing(&mut out, false, 5);
+    nothing(&mut out, to(false, 5));
     assert_eq!(out.take(), b"\x67\x44\x66\x98\0\0\0\0\0\0\0\0\0\0\0\x05");
 }
 

@@ -6,7 +6,7 @@ use spline_link::VolumeTraits;
 use spline_types::{BlockSize, Geometry};
 
 const SIZE: u64 = 1 << 30;
-const ALL: Agreed = Agreed { structured: true, allocation: true };
+const ALL: Agreed = Agreed { style: Style::Structured, allocation: true };
 
 /// Room for `requests` requests that hold `bytes`.
 fn room(area: &Rc<Area>, requests: usize, bytes: u64) -> Room<'_> {
@@ -78,7 +78,7 @@ fn requests_become_what_the_gateway_gets() {
         let event = judge(ALL, &export(), &request(command, flags, offset, length), payload);
         let Event::Request(incoming) = event else { panic!("command {command}: {event:?}") };
         let ticket = incoming.ticket;
-        assert_eq!((ticket.op, incoming.fua, ticket.cookie), (op, fua, 0xc00c_1e55));
+        assert_eq!((ticket.op, incoming.ticket.fua, ticket.cookie), (op, fua, 0xc00c_1e55));
         assert_eq!((ticket.range.offset(), ticket.range.length()), (offset, length.into()));
         let data = incoming.data.as_ref();
         if command == CMD_WRITE {
@@ -153,7 +153,7 @@ fn broken_streams_are_cut() {
     bad[0] = 0;
     assert!(matches!(judge(ALL, &export(), &bad, 0), Event::Violation(Violation::Magic(_))));
     let endless = request(CMD_WRITE, 0, 0, u32::MAX);
-    assert_eq!(judge(ALL, &export(), &endless, 0), Event::Violation(Violation::Payload(u32::MAX)));
+    assert_eq!(judge(ALL, &export(), &endless, 0), Event::Violation(Violation::Payload(u32::MAX.into())));
 }
 
 #[test]
@@ -235,9 +235,9 @@ fn events(bytes: &[u8], cuts: &mut dyn Iterator<Item = usize>) -> Vec<Event> {
 /// The events as text, without the undefined content of unused buffers.
 fn told(events: &[Event]) -> Vec<String> {
     let tell = |event: &Event| match event {
-        Event::Request(Incoming { ticket, fua, data }) => {
+        Event::Request(Incoming { ticket, data }) => {
             let data = data.as_ref().filter(|_| ticket.op == BlockOp::Write).map(Buffer::to_vec);
-            format!("{ticket:?} {fua} {data:?}")
+            format!("{ticket:?} {data:?}")
         }
         other => format!("{other:?}"),
     };
@@ -259,7 +259,8 @@ proptest! {
         command in 0u16..10, flags in 0u16..64, offset in any::<u64>(), near in any::<bool>(),
         length in any::<u32>(), structured in any::<bool>(),
     ) {
-        let agreed = Agreed { structured, allocation: structured };
+        let style = if structured { Style::Structured } else { Style::Simple };
+        let agreed = Agreed { style, allocation: structured };
         let offset = if near { offset % (SIZE + 10) } else { offset };
         let head = request(command, flags, offset, length);
         let (used, event) = Transmission::new(agreed).advance(&head, &export(), room(&area(), 16, 64 << 20));

@@ -12,6 +12,7 @@ mod disconnect_in_flight;
 mod dont_fragment;
 mod duplicate_handles;
 mod export_names;
+mod extended_headers;
 mod fua_on_read;
 mod half_closed;
 mod never_reads;

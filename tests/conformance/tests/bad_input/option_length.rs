@@ -6,7 +6,7 @@ use spline_conformance::raw::{BASE_ALLOCATION, Raw, context_data, info_data, opt
 use spline_conformance::stage::play;
 
 const WITH_DATA: [u32; 4] = [opt::INFO, opt::GO, opt::LIST_META_CONTEXT, opt::SET_META_CONTEXT];
-const UNKNOWN: [u32; 5] = [0, 4, 11, 12_345, u32::MAX];
+const UNKNOWN: [u32; 5] = [0, 4, 12, 12_345, u32::MAX];
 
 #[test]
 fn no_data_where_some_must_be() -> anyhow::Result<()> {
