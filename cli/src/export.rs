@@ -12,7 +12,7 @@ use crate::args;
 use crate::nbd_client::{NbdAddress, NbdClient};
 use crate::nebd::files::{self, VOLUME_BYTES_MAX};
 use crate::nebd::status::{self, ExportStatus, Kind};
-use crate::nebd::{self, LOOK_EVERY, Listen, NebdSpec};
+use crate::nebd::{self, LOOK_EVERY, Listen, NebdSpec, Reach};
 use crate::output::table;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
@@ -20,6 +20,7 @@ use serde::Serialize;
 use spline_process::signals::Stop;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -127,10 +128,17 @@ pub fn start(
     listen: Listen,
     migrate: bool,
 ) -> anyhow::Result<(NebdSpec, ExportStatus)> {
-    let spec = spec(wanted, listen, migrate)?;
+    start_within(spec(wanted, listen, migrate)?, Reach::ThisHost)
+}
+
+/// As [`start`], for an export that other hosts may be allowed to reach.
+///
+/// # Errors
+/// As there.
+pub fn start_within(spec: NebdSpec, reach: Reach) -> anyhow::Result<(NebdSpec, ExportStatus)> {
     let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
         Some(found) => same(found, &spec)?,
-        None => start_anew(&spec)?,
+        None => start_anew(&spec, reach)?,
     };
     let tcp = export.nbd_addresses().find(|address| matches!(address, NbdAddress::Tcp(_)));
     let listen = match (spec.listen, tcp) {
@@ -141,7 +149,7 @@ pub fn start(
     Ok((NebdSpec { listen, ..spec }, export))
 }
 
-fn start_anew(spec: &NebdSpec) -> anyhow::Result<ExportStatus> {
+fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
     ensure!(
         spec.volume.len() <= VOLUME_BYTES_MAX,
         "name is too long for the files of an export, choose a shorter one with spline volume rename: bytes={} \
@@ -168,7 +176,7 @@ fn start_anew(spec: &NebdSpec) -> anyhow::Result<ExportStatus> {
     // Without this, an interrupted command could leave a process that nobody knows of.
     let signals = Stop::install().context("can not handle SIGTERM and SIGINT")?.into_socket()?;
     let is_given_up = || (&signals).read(&mut [0]).is_ok();
-    let mut started = spec.spawn()?;
+    let mut started = spec.spawn(reach)?;
     let served = spec.wait_until_serving(&mut started, SERVE_LIMIT, is_given_up);
     if served.is_err() {
         let child = &mut started.child;
@@ -198,7 +206,8 @@ fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> 
     let volume = &wanted.volume;
     let listens = match &wanted.listen {
         Listen::Nbd(NbdAddress::Tcp(asked)) if asked.port() == 0 => {
-            found.nbd_addresses().any(|address| matches!(address, NbdAddress::Tcp(_)))
+            let is_alike = |at: SocketAddr| at.ip() == asked.ip() || asked.ip().is_loopback();
+            found.nbd_addresses().any(|address| matches!(address, NbdAddress::Tcp(at) if is_alike(at)))
         }
         Listen::Nbd(asked) => found.nbd_addresses().any(|address| address == *asked),
         Listen::Vhost(device) => found.listens_at(&device.socket),

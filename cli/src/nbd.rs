@@ -6,8 +6,8 @@ use crate::args;
 use crate::device;
 use crate::export;
 use crate::nbd_client::NbdAddress;
-use crate::nebd::Listen;
 use crate::nebd::status::{self, ExportStatus, Kind};
+use crate::nebd::{Listen, Reach};
 use crate::output::Output;
 use serde::Serialize;
 use serde::ser::SerializeSeq;
@@ -94,7 +94,19 @@ fn export(wanted: args::NbdExport) -> anyhow::Result<Exported> {
         (None, Some(path)) => NbdAddress::Unix(std::path::absolute(path)?),
         (None, None) => export::default_nbd(&wanted.export)?,
     };
-    let (spec, export) = export::start(wanted.export, Listen::Nbd(listen), wanted.migrate)?;
+    let reach = if wanted.allow_insecure { Reach::Insecure } else { Reach::ThisHost };
+    let spec = export::spec(wanted.export, Listen::Nbd(listen), wanted.migrate)?;
+    let (spec, export) = export::start_within(spec, reach)?;
+    for address in export.nbd_addresses() {
+        if let NbdAddress::Tcp(address) = address
+            && !address.ip().is_loopback()
+        {
+            eprintln!(
+                "warning: whoever reaches the port can use the volume, and nothing is encrypted; for TLS see docs/nbd-tls.md: \
+                 address={address}"
+            );
+        }
+    }
     let uri = match &spec.listen {
         // An existing export may have a name other than the volume's.
         Listen::Nbd(address) if !export.export.is_empty() => address.uri(&export.export),

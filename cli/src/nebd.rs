@@ -65,6 +65,15 @@ pub enum Listen {
     Device(Device),
 }
 
+/// Where the user lets a nebd listen for plain NBD. nebd refuses any other address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reach {
+    /// Unix sockets and loopback.
+    ThisHost,
+    /// Any address.
+    Insecure,
+}
+
 /// A vhost-user-blk device.
 #[derive(Clone, Debug)]
 pub struct VhostDevice {
@@ -140,7 +149,7 @@ impl NebdSpec {
     ///
     /// # Errors
     /// If the binary is not found or can not be started.
-    pub fn spawn(&self) -> anyhow::Result<Started> {
+    pub fn spawn(&self, reach: Reach) -> anyhow::Result<Started> {
         let binary = binary()?;
         let log = self.open_log()?;
         let log_start = log.metadata()?.len();
@@ -148,6 +157,9 @@ impl NebdSpec {
         command.arg("--volume").arg(&self.volume);
         command.arg("--gateway-socket").arg(&self.gateway);
         self.listen.flags(&mut command);
+        if reach == Reach::Insecure {
+            command.arg("--allow-insecure");
+        }
         if self.read_only {
             command.arg("--read-only");
         }

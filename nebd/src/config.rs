@@ -365,8 +365,8 @@ impl ExportConfig {
             && !self.allow_insecure
         {
             bail!(
-                "NBD has no encryption and no passwords here, so TCP is limited to loopback; use an SSH tunnel, or set \
-                 allow_insecure on a network that you trust: listen_tcp={address}"
+                "plain NBD has no encryption and no passwords, so it listens on loopback only; serve other hosts over TLS \
+                 (docs/nbd-tls.md), or, on a network that you trust, use --allow-insecure or allow_insecure = true: listen_tcp={address}"
             );
         }
         ensure!(

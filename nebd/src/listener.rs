@@ -124,6 +124,16 @@ impl Listener {
                 file.path.display()
             );
         }
+        if let Self::Tcp(listener) = self
+            && let address = listener.local_addr()?
+            && !address.ip().is_loopback()
+        {
+            tracing::warn!(
+                %address,
+                "plain NBD is open to other hosts: whoever reaches the port can use the volume, and nothing is encrypted; \
+                 for TLS see docs/nbd-tls.md"
+            );
+        }
         net::listen(self.socket(), BACKLOG).with_context(|| format!("listen on {}", self.nbd_uri()))
     }
 

@@ -6,7 +6,7 @@
 use crate::export;
 use crate::nbd_client::NbdClient;
 use crate::nebd::status::{self, Kind};
-use crate::nebd::{self, Listen, NebdSpec};
+use crate::nebd::{self, Listen, NebdSpec, Reach};
 use anyhow::{Context, bail};
 use std::path::Path;
 use std::process::Child;
@@ -125,7 +125,7 @@ impl Export {
             tracing::info!(volume = spec.volume, pid = kept.pid, "kept the nebd process of an earlier start");
             return Ok(Self { process: Process::Kept(kept.pid), spec, started: Instant::now() });
         }
-        let mut started = spec.spawn()?;
+        let mut started = spec.spawn(Reach::ThisHost)?;
         let served = spec.wait_until_serving(&mut started, limit, || false);
         let export = Self { process: Process::Ours(started.child), spec, started: Instant::now() };
         match served {
@@ -148,7 +148,7 @@ impl Export {
         }
         tracing::error!(volume = self.spec.volume, pid = self.process.id(), "nebd died, it is restarted");
         self.started = Instant::now();
-        match self.spec.spawn() {
+        match self.spec.spawn(Reach::ThisHost) {
             Ok(started) => self.process = Process::Ours(started.child),
             Err(error) => tracing::error!(error = format!("{error:#}"), "nebd can not be started"),
         }

@@ -41,10 +41,15 @@ fn unix(table: &str, path: &Path) -> usize {
 
 /// Connections in `/proc/net/tcp` or `/proc/net/tcp6` that were accepted at `address`.
 fn tcp(table: &str, address: SocketAddr) -> usize {
-    let local = in_hexadecimal(address);
+    // A listener on all addresses accepts each connection at one of them.
+    let local = if address.ip().is_unspecified() {
+        format!(":{:04X}", address.port())
+    } else {
+        in_hexadecimal(address)
+    };
     let is_connected = |line: &&str| {
         let mut fields = line.split_whitespace().skip(1);
-        fields.next() == Some(&local) && fields.nth(1) == Some(TCP_CONNECTED)
+        fields.next().is_some_and(|at| at.ends_with(&local)) && fields.nth(1) == Some(TCP_CONNECTED)
     };
     table.lines().filter(is_connected).count()
 }

@@ -7,7 +7,7 @@ use super::unit::{self, Unit};
 use super::{SERVE_LIMIT, clients};
 use crate::exit::Refused;
 use crate::nebd::status::{self, ExportStatus, Kind};
-use crate::nebd::{LOOK_EVERY, NebdSpec, files};
+use crate::nebd::{LOOK_EVERY, NebdSpec, Reach, files};
 use anyhow::{Context, bail};
 use serde::Serialize;
 use std::fs::File;
@@ -89,7 +89,7 @@ pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<Running> {
     end(kind, volume, runtime_dir)?;
     let served = match Unit::installed(kind, volume, runtime_dir) {
         Some(unit) => unit.start(spec),
-        None => super::start_anew(spec),
+        None => super::start_anew(spec, Reach::ThisHost),
     };
     if served.is_err() {
         end(kind, volume, runtime_dir)?;

@@ -54,6 +54,7 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
         (&nbd, unix("/b")),
         (&nbd, tcp(0)),
         (&port, tcp(8)),
+        (&port, Listen::Nbd(NbdAddress::Tcp(([0; 4], 0).into()))),
         (&vhost, device(8, None)),
         (&vhost, device(4, Some("b"))),
     ] {
