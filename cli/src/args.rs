@@ -293,9 +293,12 @@ pub struct NbdExport {
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", conflicts_with = "tcp", value_parser = path::parser())]
     pub socket: Option<PathBuf>,
-    /// Listen on this TCP address; only loopback addresses, because NBD has no passwords
+    /// Listen on this TCP address; only on loopback, unless --allow-insecure is given
     #[arg(long, value_name = "ADDR")]
     pub tcp: Option<SocketAddr>,
+    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for TLS see docs/nbd-tls.md
+    #[arg(long)]
+    pub allow_insecure: bool,
 }
 
 /// What to map, and to which device.

@@ -24,8 +24,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-/// Size of the export: larger than the longest request.
-const SIZE: u64 = 1 << 30;
+/// Size of the export: larger than the longest compact request.
+const SIZE: u64 = 16 << 30;
 /// Bytes that the gateway accepts at once: few, so that requests have to wait.
 const LIMITS: Limits = Limits { requests: 4, bytes: 1 << 20 };
 /// Reads up to this length get data, longer ones an error, because filling them would only cost time.
@@ -67,8 +67,9 @@ fn opening(start: u8) -> Vec<u8> {
         2 => [flags, option(7, &[0; 6])].concat(),
         _ => {
             let contexts = b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation";
+            let style = if start & 8 == 0 { 8 } else { 11 };
             // GO also requests the block sizes, so the client must respect them.
-            [flags, option(8, b""), option(10, contexts), option(7, b"\0\0\0\0\0\x01\0\x03")].concat()
+            [flags, option(style, b""), option(10, contexts), option(7, b"\0\0\0\0\0\x01\0\x03")].concat()
         }
     }
 }
@@ -126,7 +127,7 @@ impl Session<'_> {
             let answered = self.answer();
             self.hear(&answered);
             if !self.connection.is_stalled() {
-                if answered.is_empty() {
+                if answered.is_empty() && self.volume.inflight.is_empty() {
                     return true;
                 }
                 continue;
@@ -164,7 +165,9 @@ impl Session<'_> {
                 panic!("a sent request is answered once");
             };
             let Origin { ticket, .. } = entry.context.origin;
-            assert_eq!((ticket.op, ticket.range), (request.op, request.range));
+            assert_eq!(ticket.op, request.op);
+            assert_eq!(request.range.offset(), ticket.range.offset() + ticket.done.length);
+            assert!(request.range.end() <= ticket.range.end());
             let length = request.range.length();
             let fails = request.id.get() % 5 == 0 || (request.op == BlockOp::Read && length > DATA_MAX);
             // Every second read returns zeros, which may be sent as holes.
@@ -182,8 +185,11 @@ impl Session<'_> {
                 BlockOp::Status => Ok(Answer::Extents(extents(length))),
                 _ => Ok(Answer::Done),
             };
-            self.connection.answer(&ticket, result, self.volume.now);
-            expected.push(Expected { ticket, fails, data });
+            self.connection.answer(&ticket, result, self.volume);
+            // Of a long request only the last piece is answered.
+            if fails || request.op == BlockOp::Status || request.range.end() == ticket.range.end() {
+                expected.push(Expected { ticket, fails, data });
+            }
         }
         expected
     }
@@ -207,7 +213,7 @@ impl Session<'_> {
 
 /// Checks what the gateway relies on.
 fn check(request: &BlockRequest, room: usize) {
-    assert!(request.range.end() <= SIZE, "{request:?}");
+    assert!(request.range.end() <= SIZE && request.range.length() < 1 << 32, "{request:?}");
     let data = if request.op.carries_data() { request.range.length() } else { 0 };
     assert!(data <= 32 << 20, "{request:?}");
     assert!(request.op == BlockOp::Status || room as u64 == data, "{request:?}");

@@ -1,1 +1,3 @@
 //! Who may connect to a cluster, and what they may do.
+
+mod plain_nbd;

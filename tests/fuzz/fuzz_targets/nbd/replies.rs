@@ -23,13 +23,14 @@ enum Phase {
 pub struct Replies {
     phase: Phase,
     structured: bool,
+    extended: bool,
     size: u64,
     no_zeroes: bool,
 }
 
 impl Replies {
     pub fn new(size: u64, no_zeroes: bool) -> Self {
-        Self { phase: Phase::Greeting, structured: false, size, no_zeroes }
+        Self { phase: Phase::Greeting, structured: false, extended: false, size, no_zeroes }
     }
 
     /// Checks whole messages. In transmission, they must belong to the requests in `expected`, in this order. If that is empty, the
@@ -72,6 +73,7 @@ impl Replies {
             (2, 1) => self.phase = Phase::Over,
             (7, 1) => self.phase = Phase::Transmission,
             (8, 1) => self.structured = true,
+            (11, 1) => self.extended = true,
             _ => {}
         }
     }
@@ -79,9 +81,12 @@ impl Replies {
     fn reply(&mut self, bytes: &mut Bytes<'_>, expected: Option<&Expected>) {
         let read = expected.is_some_and(|expected| expected.ticket.op == BlockOp::Read);
         let status = expected.is_some_and(|expected| expected.ticket.op == BlockOp::Status);
+        if self.extended {
+            return chunks(bytes, expected, true);
+        }
         if bytes.0.starts_with(&0x668e_33efu32.to_be_bytes()) {
             assert!(self.structured, "structured replies were not agreed upon");
-            return chunks(bytes, expected);
+            return chunks(bytes, expected, false);
         }
         assert_eq!(bytes.u32(), 0x6744_6698);
         let (errno, cookie) = (bytes.u32(), bytes.u64());
@@ -94,11 +99,15 @@ impl Replies {
 }
 
 /// Reads a structured reply.
-fn chunks(bytes: &mut Bytes<'_>, expected: Option<&Expected>) {
+fn chunks(bytes: &mut Bytes<'_>, expected: Option<&Expected>, extended: bool) {
     let (mut covered, mut failed, mut count) = (0, false, 0);
     loop {
-        assert_eq!(bytes.u32(), 0x668e_33ef);
-        let (flags, kind, cookie, length) = (bytes.u16(), bytes.u16(), bytes.u64(), bytes.u32());
+        assert_eq!(bytes.u32(), if extended { 0x6e8a_278c } else { 0x668e_33ef });
+        let (flags, kind, cookie) = (bytes.u16(), bytes.u16(), bytes.u64());
+        if let (Some(offset), Some(expected)) = (extended.then(|| bytes.u64()), expected) {
+            assert_eq!(offset, expected.ticket.range.offset());
+        }
+        let length = bytes.field(extended);
         assert!(flags <= 1, "reply flags {flags:#x}");
         assert!(expected.is_none_or(|expected| expected.ticket.cookie == cookie), "cookie {cookie:#x}");
         let mut data = Bytes(bytes.take(length as usize));
@@ -106,7 +115,7 @@ fn chunks(bytes: &mut Bytes<'_>, expected: Option<&Expected>) {
         match kind {
             0 => assert!(length == 0 && flags == 1, "NONE is empty and last"),
             1 | 2 => covered += content(&mut data, kind, covered, expected),
-            5 => extents(&mut data, expected),
+            5 | 6 if extended == (kind == 6) => extents(&mut data, expected, extended),
             0x8001 | 0x8002 => {
                 assert!(data.u32() != 0, "an error has a number");
                 let text = data.u16();
@@ -148,15 +157,16 @@ fn content(data: &mut Bytes<'_>, kind: u16, covered: usize, expected: Option<&Ex
     length
 }
 
-fn extents(data: &mut Bytes<'_>, expected: Option<&Expected>) {
+fn extents(data: &mut Bytes<'_>, expected: Option<&Expected>, extended: bool) {
     let ticket = expected.expect("extents are of a request that was passed on").ticket;
     assert_eq!(ticket.op, BlockOp::Status);
     assert_eq!(data.u32(), 1, "the context's id");
+    assert!(!extended || data.u32() as usize * 16 == data.0.len(), "the count");
     let (mut covered, mut count) = (0, 0);
     while !data.0.is_empty() {
-        let (length, flags) = (data.u32(), data.u32());
+        let (length, flags) = (data.field(extended), data.field(extended));
         assert!(length > 0 && flags <= 3);
-        covered += u64::from(length);
+        covered += length;
         count += 1;
     }
     assert!(count > 0 && covered <= ticket.range.length(), "{covered}");
@@ -175,6 +185,10 @@ impl<'a> Bytes<'a> {
 
     fn array<const N: usize>(&mut self) -> [u8; N] {
         self.take(N).try_into().expect("as long as asked for")
+    }
+
+    fn field(&mut self, extended: bool) -> u64 {
+        if extended { self.u64() } else { self.u32().into() }
     }
 
     fn u16(&mut self) -> u16 {
