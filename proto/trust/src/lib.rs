@@ -1,1 +1,57 @@
 //! Trust between hosts: certificates, the policy of a cluster, and connections whose other end is known.
+//!
+//! Called by `wire` and `rpc` for each connection, by the metadata server to issue certificates, and by `spline join`. Never by nebd.
+//!
+//! Knows: TLS, X.509, the files of a host's keys, and how the kernel names the owner of a socket.
+//! Must never know: what is said on a connection, or which role may make which call.
+//!
+//! An [`Authority`] certifies a [`Host`], which keeps its [`Credentials`] in a [`HostDir`]. A process's [`Trust`] combines them with the
+//! cluster's [`Policy`]. [`Trust::connect`] and [`Gate::accept`] make a [`Stream`], whose other end is a [`Peer`].
+
+#![forbid(unsafe_code)]
+
+mod authority;
+mod certificate;
+mod connect;
+mod credentials;
+mod error;
+mod files;
+mod gate;
+mod host;
+mod host_dir;
+pub mod local;
+mod network;
+mod peer;
+mod policy;
+mod rate;
+mod recent;
+mod refusal;
+mod stream;
+mod switch;
+mod text;
+mod tls;
+mod token;
+mod trust;
+mod view;
+
+pub use authority::Authority;
+pub use certificate::{Certificate, Fingerprint};
+pub use connect::connect_to_join;
+pub use credentials::{Credentials, HostKey, PublicKey};
+pub use error::TrustError;
+pub use gate::Gate;
+pub use host::{Generation, Host, HostName, Role};
+pub use host_dir::{DEFAULT_DIR, HostDir, HostLock};
+pub use network::Network;
+pub use peer::{Peer, PeerKind};
+pub use policy::{POLICY_FILE, Plain, Policy};
+pub use rate::Rate;
+pub use refusal::Refusal;
+pub use stream::{ReadHalf, Stream, WriteHalf};
+pub use token::{Secret, SecretHash, Token};
+pub use trust::{OldKey, Settings, Trust, current, install};
+
+/// Locks a mutex. No holder leaves its content half changed, so poison is ignored.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

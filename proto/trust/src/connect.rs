@@ -1,0 +1,111 @@
+//! Connects to a server. Whether TLS is used is decided before the first byte, and nothing that the server does changes it.
+//!
+//! Called by `wire`, `rpc` and `spline join`, which bring their own time limits.
+
+use crate::certificate::Verified;
+use crate::refusal::explain;
+use crate::stream::Socket;
+use crate::tls::{Anchor, Check};
+use crate::view::Ground;
+use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, local};
+use rustls::pki_types::ServerName;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+impl Trust {
+    /// Connects to a server whose host must have `role`. Speaks plain text within this host, without a certificate, and to a server that
+    /// the policy calls not ready. If the server refuses this host's certificate, the first read says so.
+    ///
+    /// # Errors
+    /// If there is no connection, or the handshake fails; `PermissionDenied` if a certificate is the reason.
+    pub async fn connect(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
+        self.dial(address, role, self.view().is_not_ready(address, SystemTime::now())).await
+    }
+
+    /// Like [`connect`](Self::connect), but takes every server as ready. For fetching the policy, since the one at hand may be old.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    pub async fn connect_securely(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
+        self.dial(address, role, false).await
+    }
+
+    async fn dial(&self, address: SocketAddr, role: Role, is_not_ready: bool) -> io::Result<Stream> {
+        let tcp = open(address).await?;
+        let (here, there) = (tcp.local_addr()?, tcp.peer_addr()?);
+        let is_local = local::is_loop(here, there) || local::addresses().contains(&there.ip().to_canonical());
+        let stays_plain = is_local && !self.has_local_tls();
+        let view = self.view();
+        let Some(own) = view.credentials.clone().filter(|_| !stays_plain && !is_not_ready) else {
+            let user = is_local.then(|| local::listener_at(there)).flatten();
+            let stream = Stream::plain(
+                tcp,
+                here,
+                Peer { address, kind: user.map_or(PeerKind::Plain, PeerKind::Local) },
+            );
+            if !stays_plain {
+                self.watch(&stream, Ground::PlainTo);
+            }
+            return Ok(stream);
+        };
+        let check = Check::new(Anchor::View(view), Some(role));
+        let made = handshake(tcp, address, role, &check, Some(&own)).await;
+        if let Some(refusal) = check.refusal.get() {
+            self.refuse_shown(*refusal, address, check.shown.get());
+        }
+        let (stream, peer) = made?;
+        self.watch(&stream, Ground::Tls { peer, own });
+        Ok(stream)
+    }
+}
+
+/// Connects by TLS, without a certificate, to a metadata server of the token's cluster. The token's secret may be sent on the result.
+///
+/// # Errors
+/// If there is no connection; `PermissionDenied` if the server is not a metadata server of that cluster.
+pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
+    let check = Check::new(Anchor::Token(token.authority), Some(Role::Mds));
+    let made = handshake(open(address).await?, address, Role::Mds, &check, None).await;
+    if check.refusal.get() == Some(&Refusal::Foreign) {
+        let text = format!(
+            "server at {address} is of another cluster or authority than the token, which was not sent: check the address, or get a new \
+             token by `spline host add`"
+        );
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+    }
+    made.map(|(stream, _)| stream)
+}
+
+async fn open(address: SocketAddr) -> io::Result<TcpStream> {
+    let tcp = TcpStream::connect(address).await?;
+    tcp.set_nodelay(true)?;
+    Ok(tcp)
+}
+
+async fn handshake(
+    tcp: TcpStream,
+    address: SocketAddr,
+    role: Role,
+    check: &Arc<Check>,
+    own: Option<&Credentials>,
+) -> io::Result<(Stream, Verified)> {
+    let here = tcp.local_addr()?;
+    let config = check.client(own.map(|own| own.shown.clone())).map_err(io::Error::other)?;
+    let name = ServerName::try_from(role.dns_name()).map_err(io::Error::other)?;
+    // Boxed, because its kilobytes would be part of the future of every request that may have to connect.
+    let made = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, Socket::new(tcp))).await;
+    let tls = made.map_err(explain).map_err(|error| match check.refusal.get() {
+        Some(refusal) => io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("server at {address} is not accepted as {role}: {refusal}"),
+        ),
+        None => io::Error::new(error.kind(), format!("no TLS with {address}: {error}")),
+    })?;
+    let server = check.shown.get().cloned().ok_or_else(|| io::Error::other(Refusal::Handshake))?;
+    let peer = Peer { address, kind: PeerKind::Certified(server.host.clone()) };
+    Ok((Stream::tls(tls.into(), here, peer), server))
+}

@@ -1,0 +1,74 @@
+//! Small private files that are replaced as a whole. Blocks. Must not know what they hold.
+
+use crate::TrustError;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::path::Path;
+
+/// The mode of a file that only its owner may read.
+pub(crate) const PRIVATE: u32 = 0o600;
+
+/// User and group of a file.
+#[derive(Clone, Copy)]
+pub(crate) struct Owner {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+/// The text of a file; `None` if there is none.
+pub(crate) fn read(path: &Path) -> Result<Option<String>, TrustError> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(TrustError::file(path)(error)),
+    }
+}
+
+/// Reads and decodes a file. `remedy` says what to do if it is damaged.
+pub(crate) fn load<T>(
+    path: &Path,
+    decode: impl FnOnce(&str) -> Result<T, TrustError>,
+    remedy: &str,
+) -> Result<Option<T>, TrustError> {
+    read(path)?.map(|text| decode(&text).map_err(|error| error.found_in(path, remedy))).transpose()
+}
+
+/// After a crash the file has its old content or the new one. Its mode is 0600.
+pub(crate) fn replace(path: &Path, bytes: &[u8], owner: Option<Owner>) -> Result<(), TrustError> {
+    replace_with_mode(path, bytes, owner, PRIVATE)
+}
+
+/// Creates a file that does not exist, not even as a link.
+pub(crate) fn create(path: &Path, owner: Option<Owner>, mode: u32) -> io::Result<File> {
+    let file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    if let Some(owner) = owner {
+        fchown(&file, Some(owner.uid), Some(owner.gid))?;
+    }
+    Ok(file)
+}
+
+pub(crate) fn replace_with_mode(
+    path: &Path,
+    bytes: &[u8],
+    owner: Option<Owner>,
+    mode: u32,
+) -> Result<(), TrustError> {
+    // Writers may overlap, as two gateways do in an upgrade.
+    let draft = path.with_added_extension(format!("{}.new", rustix::thread::gettid().as_raw_nonzero()));
+    let write = || {
+        // Root writes into the directory of another user, so it must not open a link that lies there.
+        let _ = fs::remove_file(&draft);
+        let mut file = create(&draft, owner, mode)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&draft, path)?;
+        File::open(parent(path))?.sync_all()
+    };
+    write().inspect_err(|_| drop(fs::remove_file(&draft))).map_err(TrustError::file(path))
+}
+
+/// The directory that holds `path`.
+pub(crate) fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

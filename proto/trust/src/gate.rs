@@ -1,0 +1,135 @@
+//! Accepts connections, and hands out those whose other end is known.
+//!
+//! Called by the accept loop of each server. Must not know what a peer may do. Each new connection takes a place in a [`room`], and an
+//! [`arrival`] identifies it in a task of its own, so a slow caller delays nobody.
+
+mod arrival;
+mod room;
+
+use crate::{Peer, Rate, Refusal, Stream, Trust, local};
+use arrival::Arrival;
+use room::{Room, Source};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+/// Handshakes a second for unknown addresses and ordinary users: about a fifth of a core.
+const HANDSHAKES_PER_SECOND: u32 = 200;
+/// Connections that the kernel keeps until they are accepted. If there are more, a host of the cluster waits a second for its next try.
+const BACKLOG: i32 = 4096;
+/// Pause after a failed accept. Most likely no descriptor is left, and the loop must not spin.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How long the list of this host's addresses is kept. Getting it for each connection of a flood would cost more than the connection.
+const ADDRESSES_AGE: Duration = Duration::from_secs(1);
+
+/// A listening socket. Dropping it closes the socket, and the connections that were not handed out.
+#[derive(Debug)]
+pub struct Gate {
+    listener: TcpListener,
+    trust: Trust,
+    arrivals: JoinSet<Option<Stream>>,
+    strangers: Room,
+    hosts: Room,
+    users: Room,
+    own: Room,
+    handshakes: Arc<Mutex<Rate>>,
+    /// Whether the kernel never names the users of connections.
+    is_blind: bool,
+    addresses: (Instant, Vec<IpAddr>),
+}
+
+impl Gate {
+    /// Guards `listener`. If the kernel does not name the users of connections, all local callers count as this process's user: refusing
+    /// the cluster's own processes would stop the cluster.
+    pub fn new(listener: TcpListener, trust: Trust) -> Self {
+        let is_blind = local::never_tells();
+        if is_blind {
+            tracing::warn!(
+                "kernel does not tell who owns TCP connections, so every user of this host may change volumes; does the service's unit \
+                 forbid AF_NETLINK (restart it after a change), or does the kernel lack tcp_diag?"
+            );
+        }
+        // If this fails, the socket keeps the backlog that it has.
+        let _ = rustix::net::listen(&listener, BACKLOG);
+        Self {
+            listener,
+            trust,
+            arrivals: JoinSet::new(),
+            strangers: Room::new(room::STRANGERS),
+            hosts: Room::new(room::HOSTS),
+            users: Room::new(room::USERS),
+            own: Room::new(room::OWN),
+            handshakes: Arc::new(Mutex::new(Rate::per_second(HANDSHAKES_PER_SECOND))),
+            is_blind,
+            addresses: (Instant::now(), local::addresses()),
+        }
+    }
+
+    /// The address on which it listens.
+    ///
+    /// # Errors
+    /// If the system does not tell.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+
+    /// The next connection that has sent something and whose other end is known. Cancel safe.
+    pub async fn accept(&mut self) -> (Stream, Peer) {
+        loop {
+            tokio::select! {
+                // Finished arrivals hold no place, so they must not pile up.
+                biased;
+                Some(arrived) = self.arrivals.join_next() => {
+                    if let Ok(Some(stream)) = arrived {
+                        let peer = stream.peer().clone();
+                        return (stream, peer);
+                    }
+                }
+                accepted = self.listener.accept() => match accepted {
+                    Ok((tcp, there)) => self.receive(tcp, there),
+                    Err(error) => {
+                        tracing::warn!(%error, "could not accept a connection");
+                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                    }
+                },
+            }
+        }
+    }
+
+    /// Gives a new connection its place, or closes it.
+    pub(crate) fn receive(&mut self, tcp: TcpStream, mut there: SocketAddr) {
+        let Ok(here) = tcp.set_nodelay(true).and_then(|()| tcp.local_addr()) else { return };
+        there.set_ip(there.ip().to_canonical());
+        let source = self.source(here, there);
+        let (room, is_limited) = match source {
+            Source::User(uid) if local::is_privileged(uid) => (&mut self.own, false),
+            Source::User(_) | Source::Unnamed => (&mut self.users, true),
+            Source::Remote(address) if self.trust.knows(address) => (&mut self.hosts, false),
+            Source::Remote(_) => (&mut self.strangers, true),
+        };
+        let Some(place) = room.enter(source) else { return self.trust.refuse(Refusal::Crowded, there) };
+        let handshakes = is_limited.then(|| Arc::clone(&self.handshakes));
+        self.arrivals
+            .spawn(Arrival { trust: self.trust.clone(), here, there, source, handshakes }.admit(tcp, place));
+    }
+
+    fn source(&mut self, here: SocketAddr, there: SocketAddr) -> Source {
+        if !local::is_loop(here, there) && !self.is_ours(there.ip()) {
+            Source::Remote(there.ip())
+        } else if self.is_blind {
+            Source::User(local::own_user())
+        } else {
+            local::user_of(there, here).ok().flatten().map_or(Source::Unnamed, Source::User)
+        }
+    }
+
+    fn is_ours(&mut self, address: IpAddr) -> bool {
+        if self.addresses.0.elapsed() > ADDRESSES_AGE {
+            self.addresses = (Instant::now(), local::addresses());
+        }
+        self.addresses.1.contains(&address)
+    }
+}

@@ -1,0 +1,174 @@
+//! Finds out who has made one connection: by its first byte, then by the kernel, the policy or a handshake. Counts each refusal once.
+
+use super::room::{Place, Source};
+use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
+use crate::stream::{Socket, first_byte};
+use crate::switch::End;
+use crate::tls::{Anchor, Check};
+use crate::view::Ground;
+use crate::{Peer, PeerKind, Rate, Refusal, Stream, Trust, local, lock};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tokio_rustls::TlsAcceptor;
+
+/// The first byte of TLS. Neither HTTP/2 nor our frames start with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// Time for a caller with TLS but no certificate. Its join must be synced on a majority, perhaps after an election.
+const JOIN_TIME: Duration = Duration::from_secs(10);
+/// Pauses before the kernel is asked again for a local user. A query fails while descriptors or memory are short.
+const PAUSES_MILLIS: [u64; 4] = [0, 10, 100, 500];
+/// Most bytes that are discarded of a refused caller: more than it sends before it first reads.
+const DISCARDED_BYTES_MAX: u64 = 64 << 10;
+
+pub(super) struct Arrival {
+    pub(super) trust: Trust,
+    pub(super) here: SocketAddr,
+    pub(super) there: SocketAddr,
+    pub(super) source: Source,
+    /// The limit of handshakes, if one applies.
+    pub(super) handshakes: Option<Arc<Mutex<Rate>>>,
+}
+
+enum Outcome {
+    Known(Stream),
+    /// It was refused, and an alert that says why is on its way.
+    Told(TcpStream),
+    Gone,
+}
+
+impl Arrival {
+    pub(super) async fn admit(self, tcp: TcpStream, mut place: Place) -> Option<Stream> {
+        let since = Instant::now();
+        let outcome = tokio::select! {
+            // After a stall of this process, what has arrived counts before the time that has passed.
+            biased;
+            outcome = self.identify(tcp) => outcome,
+            refusal = expiry(&mut place) => self.refuse(refusal),
+        };
+        place.time = place.time.saturating_sub(since.elapsed());
+        match outcome {
+            Outcome::Known(stream) if stream.peer().kind == PeerKind::Nobody => Some(tolerate(stream, place)),
+            Outcome::Known(stream) => Some(stream),
+            Outcome::Told(mut tcp) => {
+                // Closing with unread bytes resets the connection, and the caller would report that instead of the alert.
+                let _ = tcp.shutdown().await;
+                let (mut rest, mut nowhere) = (tcp.take(DISCARDED_BYTES_MAX), tokio::io::sink());
+                tokio::select! {
+                    _ = tokio::io::copy(&mut rest, &mut nowhere) => None,
+                    _ = expiry(&mut place) => None,
+                }
+            }
+            Outcome::Gone => None,
+        }
+    }
+
+    async fn identify(&self, tcp: TcpStream) -> Outcome {
+        match first_byte(&tcp).await {
+            // Boxed, so that a silent connection costs little.
+            Ok(Some(TLS_HANDSHAKE)) => Box::pin(self.handshake(tcp)).await,
+            Ok(Some(_)) => self.plain(tcp).await,
+            Ok(None) | Err(_) => Outcome::Gone,
+        }
+    }
+
+    async fn plain(&self, tcp: TcpStream) -> Outcome {
+        let kind = match self.source {
+            Source::User(uid) => PeerKind::Local(uid),
+            Source::Unnamed => match self.ask_again().await {
+                Some(uid) => PeerKind::Local(uid),
+                None => return self.refuse(Refusal::LocalUser),
+            },
+            Source::Remote(address) if self.trust.view().accepts_plain(address, SystemTime::now()) => {
+                PeerKind::Plain
+            }
+            Source::Remote(_) => {
+                self.trust.refuse(Refusal::Plain, self.there);
+                PeerKind::Nobody
+            }
+        };
+        let stream = Stream::plain(tcp, self.here, Peer { address: self.there, kind });
+        if stream.peer().kind == PeerKind::Plain {
+            self.trust.watch(&stream, Ground::PlainFrom);
+        }
+        Outcome::Known(stream)
+    }
+
+    async fn ask_again(&self) -> Option<u32> {
+        for pause in PAUSES_MILLIS {
+            sleep(Duration::from_millis(pause)).await;
+            if let Ok(Some(uid)) = local::user_of(self.there, self.here) {
+                return Some(uid);
+            }
+        }
+        None
+    }
+
+    async fn handshake(&self, mut tcp: TcpStream) -> Outcome {
+        if self.handshakes.as_ref().is_some_and(|rate| !lock(rate).admit(Instant::now())) {
+            return self.refuse(Refusal::Rate);
+        }
+        let view = self.trust.view();
+        let Some(own) = view.credentials.clone() else {
+            self.trust.refuse(Refusal::NotJoined, self.there);
+            let _ = tcp.write_all(&NOT_JOINED_ALERT).await;
+            return Outcome::Told(tcp);
+        };
+        let check = Check::new(Anchor::View(view), None);
+        let Ok(config) = check.server(&own) else { return self.refuse(Refusal::Handshake) };
+        match TlsAcceptor::from(Arc::new(config)).accept(Socket::new(tcp)).into_fallible().await {
+            Ok(tls) => {
+                let kind = check
+                    .shown
+                    .get()
+                    .map_or(PeerKind::Nobody, |shown| PeerKind::Certified(shown.host.clone()));
+                let stream = Stream::tls(tls.into(), self.here, Peer { address: self.there, kind });
+                if let Some(peer) = check.shown.get().cloned() {
+                    self.trust.watch(&stream, Ground::Tls { peer, own });
+                }
+                Outcome::Known(stream)
+            }
+            Err((error, socket)) => {
+                match (check.refusal.get(), tls_error(&error)) {
+                    (Some(refusal), _) => self.trust.refuse_shown(*refusal, self.there, check.shown.get()),
+                    (_, Some(rustls::Error::PeerIncompatible(_))) => {
+                        self.trust.refuse(Refusal::Version, self.there)
+                    }
+                    _ => self.trust.refuse_saying(Refusal::Handshake, self.there, &explain(error)),
+                }
+                Outcome::Told(socket.tcp)
+            }
+        }
+    }
+
+    fn refuse(&self, refusal: Refusal) -> Outcome {
+        self.trust.refuse(refusal, self.there);
+        Outcome::Gone
+    }
+}
+
+/// Waits until the place is lost, or its time is over.
+async fn expiry(place: &mut Place) -> Refusal {
+    tokio::time::timeout(place.time, &mut place.lost).await.map_or(Refusal::Slow, |_| Refusal::Crowded)
+}
+
+/// Lets a caller without rights speak for as long as it has its place.
+fn tolerate(mut stream: Stream, mut place: Place) -> Stream {
+    if stream.is_tls() {
+        place.time = JOIN_TIME;
+    }
+    let (presence, gone) = oneshot::channel();
+    stream.presence = Some(presence);
+    let switch = Arc::clone(&stream.switch);
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = gone => {}
+            refusal = expiry(&mut place) => switch.turn_off(End::Refused(refusal)),
+        }
+    });
+    stream
+}

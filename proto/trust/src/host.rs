@@ -1,0 +1,169 @@
+//! What a certificate says of a host: name, generation and roles, and how they are written as DNS names. Pure.
+
+use crate::TrustError;
+use crate::text::serde_as_text;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+/// Longest name of a host, bytes. With generation and suffix it must fit the 253 of a DNS name.
+const NAME_BYTES_MAX: usize = 200;
+/// Longest part between two dots in a DNS name, bytes.
+const LABEL_BYTES_MAX: usize = 63;
+const HOST_SUFFIX: &str = ".host.spline";
+
+/// What the processes of a host may act as.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Role {
+    /// Opens volumes, reads and writes chunks. Workers have this role too.
+    Gateway,
+    /// Keeps replicas.
+    Chunkserver,
+    /// Keeps the metadata and the authority's key.
+    Mds,
+    /// Makes the calls for people.
+    Admin,
+}
+
+impl Role {
+    /// All roles.
+    pub const ALL: [Self; 4] = [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin];
+
+    /// The role as people type it.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Gateway => "gateway",
+            Self::Chunkserver => "chunkserver",
+            Self::Mds => "mds",
+            Self::Admin => "admin",
+        }
+    }
+
+    pub(crate) fn dns_name(self) -> String {
+        format!("{self}.spline")
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl FromStr for Role {
+    type Err = TrustError;
+
+    fn from_str(text: &str) -> Result<Self, TrustError> {
+        let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
+        found.ok_or_else(|| {
+            TrustError::Invalid(format!("not a role: {text:?}; use gateway, chunkserver, mds or admin"))
+        })
+    }
+}
+serde_as_text!(Role);
+
+/// The name of a host in the cluster, in lower case. It is never resolved.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct HostName(String);
+
+impl HostName {
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for HostName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl FromStr for HostName {
+    type Err = TrustError;
+
+    fn from_str(text: &str) -> Result<Self, TrustError> {
+        let is_label = |label: &str| {
+            (1..=LABEL_BYTES_MAX).contains(&label.len())
+                && label.trim_matches('-') == label
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        if text.len() > NAME_BYTES_MAX {
+            return Err(TrustError::Invalid(format!(
+                "host name is too long: bytes={} limit={NAME_BYTES_MAX}",
+                text.len()
+            )));
+        }
+        if !text.split('.').all(is_label) {
+            return Err(TrustError::Invalid(format!(
+                "not a host name: {text:?}; use 1 to {LABEL_BYTES_MAX} letters, digits, '_' and inner '-' between dots"
+            )));
+        }
+        Ok(Self(text.to_ascii_lowercase()))
+    }
+}
+serde_as_text!(HostName);
+
+/// Numbers the keys of a host. It takes the place of an end date: the policy names the lowest one that is accepted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+pub struct Generation(u64);
+
+impl Generation {
+    /// That of a host's first key.
+    pub const FIRST: Self = Self(1);
+
+    /// Wraps a raw number.
+    pub const fn new(raw: u64) -> Self {
+        Self(raw)
+    }
+
+    /// The raw number.
+    pub const fn get(self) -> u64 {
+        self.0
+    }
+
+    /// The one after this.
+    pub const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+}
+
+impl fmt::Display for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A host, as its certificate describes it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Host {
+    /// Its name.
+    pub name: HostName,
+    /// The generation of its key.
+    pub generation: Generation,
+    /// What it may act as.
+    pub roles: BTreeSet<Role>,
+}
+
+impl Host {
+    /// Whether it has the role.
+    pub fn has(&self, role: Role) -> bool {
+        self.roles.contains(&role)
+    }
+
+    /// The names in its certificate: `7.host2.host.spline`, `gateway.spline`, ….
+    pub(crate) fn dns_names(&self) -> Vec<String> {
+        let own = format!("{}.{}{HOST_SUFFIX}", self.generation, self.name);
+        std::iter::once(own).chain(self.roles.iter().map(|role| role.dns_name())).collect()
+    }
+
+    /// `None` unless exactly one host is named. Unknown names are skipped, so a later release may add roles.
+    pub(crate) fn from_dns_names(names: &[&str]) -> Option<Self> {
+        let mut hosts = names.iter().filter_map(|name| name.strip_suffix(HOST_SUFFIX));
+        let (Some(host), None) = (hosts.next(), hosts.next()) else { return None };
+        let (generation, name) = host.split_once('.')?;
+        let roles = Role::ALL.into_iter().filter(|role| names.contains(&role.dns_name().as_str())).collect();
+        Some(Self { name: name.parse().ok()?, generation: Generation(generation.parse().ok()?), roles })
+    }
+}

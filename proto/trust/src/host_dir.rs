@@ -1,0 +1,168 @@
+//! The directory in which a host keeps its credentials. All processes of the host share it. Blocks.
+//!
+//! `host.pem` has key, certificate and authorities, so one rename replaces them together. `next.key` is the key for which a certificate is
+//! being asked: after a crash the host asks again for the same key. `mds` lists the metadata servers; only that file is for all users to read.
+
+use crate::files::{self, Owner};
+use crate::{Credentials, HostKey, TrustError};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+/// The default of `trust_dir`.
+pub const DEFAULT_DIR: &str = "/var/lib/spline/trust";
+/// The user of the servers' units.
+const SERVICE_USER: &str = "spline";
+const CREDENTIALS: &str = "host.pem";
+const NEXT_KEY: &str = "next.key";
+const LOCK: &str = "lock";
+const SERVERS: &str = "mds";
+/// The default of the setting `mds`.
+const DEFAULT_SERVER: &str = "127.0.0.1:6700";
+
+/// A host's directory. It is created when something is written.
+#[derive(Clone, Debug)]
+pub struct HostDir(PathBuf);
+
+/// The right to change a [`HostDir`], until it is dropped.
+#[derive(Debug)]
+pub struct HostLock(File);
+
+impl Drop for HostLock {
+    fn drop(&mut self) {
+        // Closing is not enough while a child that is being started shares the descriptor.
+        let _ = self.0.unlock();
+    }
+}
+
+impl HostDir {
+    /// The directory at `path`.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self(path.into())
+    }
+
+    /// Where it is.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// The credentials; `None` if the host has not joined.
+    ///
+    /// # Errors
+    /// If they can not be read, or are damaged.
+    pub fn load(&self) -> Result<Option<Credentials>, TrustError> {
+        files::load(
+            &self.file(),
+            Credentials::decode,
+            "remove it, and let this host join again: spline host add",
+        )
+    }
+
+    /// Replaces the credentials, atomically and durably.
+    ///
+    /// # Errors
+    /// If they can not be written.
+    pub fn store(&self, credentials: &Credentials) -> Result<(), TrustError> {
+        files::replace(&self.file(), credentials.encode().as_bytes(), self.prepare()?)?;
+        // If it stays, `next_key` sees that it is in use.
+        let _ = fs::remove_file(self.0.join(NEXT_KEY));
+        Ok(())
+    }
+
+    /// The key for the next certificate. It stays the same until credentials are stored. Hold the lock.
+    ///
+    /// # Errors
+    /// If it can not be read or written.
+    pub fn next_key(&self) -> Result<HostKey, TrustError> {
+        let path = self.0.join(NEXT_KEY);
+        let in_use = self.load().ok().flatten().map(|credentials| credentials.key.public());
+        let kept = files::read(&path)?.and_then(|pem| HostKey::decode(&pem).ok());
+        if let Some(key) = kept.filter(|key| Some(key.public()) != in_use) {
+            return Ok(key);
+        }
+        let key = HostKey::generate()?;
+        files::replace(&path, key.encode().as_bytes(), self.prepare()?)?;
+        Ok(key)
+    }
+
+    /// Takes the lock; `None` if somebody holds it.
+    ///
+    /// # Errors
+    /// If the directory can not be created or opened.
+    pub fn try_lock(&self) -> Result<Option<HostLock>, TrustError> {
+        let path = self.0.join(LOCK);
+        let opened = match files::create(&path, self.prepare()?, files::PRIVATE) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::open(&path),
+            created => created,
+        };
+        let file = opened.map_err(TrustError::file(&path))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(HostLock(file))),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(TrustError::file(&self.0)(error)),
+        }
+    }
+
+    /// Records the addresses of the metadata servers, so that nobody has to configure them after a join.
+    ///
+    /// # Errors
+    /// If they can not be written.
+    pub fn set_servers(&self, servers: &[String]) -> Result<(), TrustError> {
+        let lines = servers.join("\n") + "\n";
+        files::replace_with_mode(&self.0.join(SERVERS), lines.as_bytes(), self.prepare()?, 0o644)
+    }
+
+    /// The recorded metadata servers; empty if there are none.
+    pub fn servers(&self) -> Vec<String> {
+        fs::read_to_string(self.0.join(SERVERS))
+            .unwrap_or_default()
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// The recorded metadata servers, if there are any and `configured` is the default.
+    pub fn servers_or(&self, configured: Vec<String>) -> Vec<String> {
+        let recorded = self.servers();
+        if configured == [DEFAULT_SERVER] && !recorded.is_empty() { recorded } else { configured }
+    }
+
+    pub(crate) fn file(&self) -> PathBuf {
+        self.0.join(CREDENTIALS)
+    }
+
+    /// Creates the directory if there is none. For root, returns its owner, who is to get the files.
+    fn prepare(&self) -> Result<Option<Owner>, TrustError> {
+        let is_root = rustix::process::geteuid().is_root();
+        let parent = files::parent(&self.0);
+        let prepare = || {
+            fs::create_dir_all(parent)?;
+            match DirBuilder::new().mode(0o755).create(&self.0) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(error),
+                Ok(()) => {
+                    if is_root {
+                        let owner = servers_user(owner_of(parent)?);
+                        lchown(&self.0, Some(owner.uid), Some(owner.gid))?;
+                    }
+                    File::open(parent)?.sync_all()?;
+                }
+            }
+            is_root.then(|| owner_of(&self.0)).transpose()
+        };
+        prepare().map_err(TrustError::file(&self.0))
+    }
+}
+
+fn owner_of(path: &Path) -> io::Result<Owner> {
+    fs::metadata(path).map(|found| Owner { uid: found.uid(), gid: found.gid() })
+}
+
+/// Who runs the servers: the owner of the directory above, or if that is root, the units' user where it exists.
+fn servers_user(above: Owner) -> Owner {
+    match nix::unistd::User::from_name(SERVICE_USER) {
+        Ok(Some(user)) if above.uid == 0 => Owner { uid: user.uid.as_raw(), gid: user.gid.as_raw() },
+        _ => above,
+    }
+}

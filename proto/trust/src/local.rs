@@ -1,0 +1,131 @@
+//! Finds the owner of the other end of a TCP connection, if it is on this host: sock_diag(7).
+//!
+//! Called by the gate, and for connections to this host. The kernel answers at once, so nothing here blocks.
+
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+
+/// `struct nlmsghdr` of a query: length, type SOCK_DIAG_BY_FAMILY, flag NLM_F_REQUEST.
+const HEADER_BYTES: usize = 16;
+const BY_FAMILY: u16 = 20;
+const REQUEST: u16 = 1;
+/// Bytes of a query: its header and `struct inet_diag_req_v2`.
+const QUESTION_BYTES: usize = HEADER_BYTES + 56;
+/// Bytes of an answer that are used: its header and `struct inet_diag_msg`.
+const ANSWER_BYTES: usize = HEADER_BYTES + 72;
+/// State of a connection that neither end has closed.
+const ESTABLISHED: u8 = 1;
+
+/// A socket, as the kernel describes it.
+struct Found {
+    state: u8,
+    uid: u32,
+    inode: u32,
+}
+
+/// The user who owns the socket at `end` of a connection with `other`; `None` if there is none on this host. Only counts established
+/// sockets that a process still holds: what the kernel keeps of a closed one has no owner, which would read as root.
+///
+/// # Errors
+/// If the query fails.
+pub fn user_of(end: SocketAddr, other: SocketAddr) -> io::Result<Option<u32>> {
+    let found = find(end, other)?;
+    Ok(found.filter(|socket| socket.state == ESTABLISHED && socket.inode != 0).map(|socket| socket.uid))
+}
+
+/// Checks that the kernel answers such queries.
+///
+/// # Errors
+/// If it offers no netlink socket for them, or does not find a socket that exists.
+pub fn tells() -> io::Result<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let found = find(listener.local_addr()?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    found.map(drop).ok_or_else(|| io::ErrorKind::Unsupported.into())
+}
+
+/// Whether the kernel never answers. A shortage of descriptors or memory passes, and must not make all users trusted.
+pub(crate) fn never_tells() -> bool {
+    use rustix::io::Errno;
+    let passing = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::ADDRINUSE, Errno::AGAIN];
+    tells().is_err_and(|error| Errno::from_io_error(&error).is_none_or(|errno| !passing.contains(&errno)))
+}
+
+/// The user who listens at an address of this host.
+pub(crate) fn listener_at(address: SocketAddr) -> Option<u32> {
+    let any: IpAddr = if address.ip().to_canonical().is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    match find(address, (any, 0).into()) {
+        Ok(Some(socket)) if socket.inode != 0 => Some(socket.uid),
+        _ => never_tells().then(own_user),
+    }
+}
+
+pub(crate) fn own_user() -> u32 {
+    rustix::process::geteuid().as_raw()
+}
+
+/// Whether the user could read this process's keys anyway.
+pub(crate) fn is_privileged(uid: u32) -> bool {
+    uid == 0 || uid == own_user()
+}
+
+/// Whether the addresses of a connection alone show that it stays on this host.
+pub(crate) fn is_loop(here: SocketAddr, there: SocketAddr) -> bool {
+    let there = there.ip().to_canonical();
+    there.is_loopback() || there == here.ip().to_canonical()
+}
+
+fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<Found>> {
+    let flags = SocketFlags::CLOEXEC;
+    let kernel = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(netlink::SOCK_DIAG))?;
+    send(&kernel, &question(end, other), SendFlags::empty())?;
+    let mut answer = [0; ANSWER_BYTES];
+    // The details after it are cut off.
+    let (length, _) = recv(&kernel, &mut answer[..], RecvFlags::DONTWAIT)?;
+    let field = |at: usize| u32::from_ne_bytes(std::array::from_fn(|byte| answer[HEADER_BYTES + at + byte]));
+    // Any other message is an error: there is no such socket.
+    let is_socket = length == ANSWER_BYTES && answer[4..6] == BY_FAMILY.to_ne_bytes();
+    Ok(is_socket.then(|| Found { state: answer[HEADER_BYTES + 1], uid: field(64), inode: field(68) }))
+}
+
+/// The query for the TCP socket at `end` that is connected with `other`.
+fn question(end: SocketAddr, other: SocketAddr) -> Vec<u8> {
+    let (from, to) = (end.ip().to_canonical(), other.ip().to_canonical());
+    let family = if from.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let scope = if let SocketAddr::V6(end) = end { end.scope_id() } else { 0 };
+    let mut bytes = Vec::with_capacity(QUESTION_BYTES);
+    bytes.extend((QUESTION_BYTES as u32).to_ne_bytes());
+    bytes.extend([BY_FAMILY, REQUEST].map(u16::to_ne_bytes).as_flattened());
+    bytes.extend([0; 8]);
+    // TCP, no details, in any state.
+    bytes.extend([family.as_raw() as u8, 6, 0, 0]);
+    bytes.extend(u32::MAX.to_ne_bytes());
+    bytes.extend([end.port(), other.port()].map(u16::to_be_bytes).as_flattened());
+    for address in [from, to] {
+        match address {
+            IpAddr::V4(address) => bytes.extend([address.octets(), [0; 4], [0; 4], [0; 4]].as_flattened()),
+            IpAddr::V6(address) => bytes.extend(address.octets()),
+        }
+    }
+    bytes.extend(scope.to_ne_bytes());
+    // Any cookie: the addresses identify the socket.
+    bytes.extend([0xff; 8]);
+    bytes
+}
+
+/// All addresses of this host; empty if the system does not report them.
+pub fn addresses() -> Vec<IpAddr> {
+    let found = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let address = found.filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|address| address.ip().into());
+        v4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
+    });
+    address.collect()
+}

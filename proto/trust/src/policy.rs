@@ -1,0 +1,99 @@
+//! What the metadata servers tell every process about whom to accept. Pure.
+//!
+//! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`. Unknown fields are skipped.
+
+use crate::{Certificate, Fingerprint, Generation, Host, HostName, Network, TrustError};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Name of the file in which a process keeps the policy.
+pub const POLICY_FILE: &str = "policy.json";
+const VERSION: u32 = 1;
+
+/// A network whose hosts need no certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Plain {
+    /// The network.
+    pub network: Network,
+    /// When that ends, in seconds since 1970.
+    pub until: Option<u64>,
+}
+
+/// Whom the processes of a cluster accept. The default is closed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Policy {
+    /// The cluster's id.
+    pub cluster: String,
+    /// Never falls, so a former leader can not take a revocation back.
+    pub revision: u64,
+    /// One authority, or two while it is being replaced.
+    pub authorities: Vec<Certificate>,
+    /// The lowest accepted generation of each host, also of removed ones. A host that is not listed has just joined, and is accepted.
+    pub lowest: BTreeMap<HostName, Generation>,
+    /// Who may speak plain text. Empty in a closed cluster.
+    pub plain: Vec<Plain>,
+    /// Servers that have no certificate yet. Counts only while the cluster is open.
+    pub not_ready: BTreeSet<SocketAddr>,
+    /// Addresses of the cluster's hosts. A flood from elsewhere does not take their places.
+    pub known: BTreeSet<IpAddr>,
+    /// The host of each chunkserver id.
+    pub chunkservers: BTreeMap<u32, HostName>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope<P> {
+    version: u32,
+    policy: P,
+    /// The authority of the host's certificate when the policy arrived.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    issuer: Option<Fingerprint>,
+}
+
+impl Policy {
+    /// The policy as bytes.
+    pub fn encode(&self) -> Vec<u8> {
+        self.encode_with(None)
+    }
+
+    /// Reads what [`encode`](Self::encode) gave.
+    ///
+    /// # Errors
+    /// If it is damaged, or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, TrustError> {
+        Self::decode_with(bytes).map(|(policy, _)| policy)
+    }
+
+    /// Whether the host's key was revoked or replaced.
+    pub fn has_revoked(&self, host: &Host) -> bool {
+        self.lowest.get(&host.name).is_some_and(|lowest| host.generation < *lowest)
+    }
+
+    /// The networks that may speak plain text at this time.
+    pub fn open_to(&self, now: SystemTime) -> impl Iterator<Item = Network> {
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        self.plain
+            .iter()
+            .filter(move |plain| plain.until.is_none_or(|end| now < end))
+            .map(|plain| plain.network)
+    }
+
+    pub(crate) fn encode_with(&self, issuer: Option<Fingerprint>) -> Vec<u8> {
+        // All keys are strings or numbers, so this does not fail.
+        serde_json::to_vec(&Envelope { version: VERSION, policy: self, issuer }).unwrap_or_default()
+    }
+
+    pub(crate) fn decode_with(bytes: &[u8]) -> Result<(Self, Option<Fingerprint>), TrustError> {
+        let damaged = |error| TrustError::Invalid(format!("not a policy: {error}"));
+        let Envelope::<serde::de::IgnoredAny> { version, .. } =
+            serde_json::from_slice(bytes).map_err(damaged)?;
+        if version != VERSION {
+            return Err(TrustError::Invalid(format!(
+                "policy is of a later release: version={version} known={VERSION}"
+            )));
+        }
+        let Envelope { policy, issuer, .. } = serde_json::from_slice(bytes).map_err(damaged)?;
+        Ok((policy, issuer))
+    }
+}
