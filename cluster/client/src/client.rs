@@ -243,8 +243,10 @@ impl ClusterClient {
     /// Connects to the chunkservers that lead a session's copysets, so that its first requests need not wait for that. Takes `limit` at
     /// most. Chunkservers that can not be reached by then are left to the requests.
     pub async fn connect(&self, opened: &OpenedSession, limit: Duration) {
-        let leaders =
-            all_copysets(opened).into_iter().filter_map(|copyset| self.shared.routes.target(copyset, &[]));
+        let leaders = all_copysets(opened)
+            .into_iter()
+            .filter(|copyset| *copyset != CopysetId::WORKERS)
+            .filter_map(|copyset| self.shared.routes.target(copyset, &[]));
         let addresses: HashSet<SocketAddr> = leaders.map(|(_, address)| address).collect();
         self.shared.network.connect(addresses, limit).await;
     }

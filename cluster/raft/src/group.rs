@@ -20,7 +20,7 @@ use openraft::{ChangeMembers, ServerState};
 
 use crate::checkpoints::{Purge, checkpoint};
 use crate::clock::Moment;
-use crate::command::{Answer, GroupId, LogCommand, LogPosition, NodeId};
+use crate::command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::error::{ProposeError, RaftError};
 use crate::member::Member;
 use crate::places::{ENTRY_COST, Placed, Places};
@@ -325,6 +325,12 @@ impl Group {
         self.member.has_grown.store(true, Ordering::Release);
         self.renew_for_change().await?;
         self.member.replica.change(ChangeMembers::AddNodes([(node.0, EmptyNode::new())].into())).await
+    }
+
+    /// Whether this replica's log names a member on `host`, with or without a vote.
+    pub fn has_member_on(&self, host: HostId) -> bool {
+        let raft = self.member.raft.borrow_watched();
+        raft.membership_config.membership().nodes().any(|(node, _)| NodeId(*node).host() == host)
     }
 
     /// Whether this replica leads, or has recently heard from a leader.

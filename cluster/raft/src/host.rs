@@ -67,6 +67,8 @@ pub struct RaftConfig {
     pub host: HostId,
     /// How this host names itself to its peers.
     pub identity: Identity,
+    /// The role that the certificates of its peers must have.
+    pub peer_role: spline_trust::Role,
     /// How often a leader sends heartbeats.
     pub heartbeat: Duration,
     /// The shortest election timeout.
@@ -90,6 +92,7 @@ impl RaftConfig {
             dir,
             host,
             identity: Identity::default(),
+            peer_role: spline_trust::Role::Chunkserver,
             heartbeat: Duration::from_millis(250),
             election_min: Duration::from_millis(600),
             election_max: Duration::from_millis(1000),
@@ -301,7 +304,7 @@ impl RaftHost {
             intake: Intake::new(share, wal.clone()),
             wal,
             level: config.level,
-            peers: Arc::new(Peers::new(config.identity, metrics.clone())),
+            peers: Arc::new(Peers::new(config.identity, config.peer_role, metrics.clone())),
             wake: Arc::default(),
             places: Arc::new(Places::new(share)),
             metrics,
@@ -389,17 +392,25 @@ impl RaftHost {
     /// for a group.
     #[expect(clippy::unused_async, reason = "the caller must allow for back-pressure here")]
     pub async fn handle(&self, frame: Frame, replies: &FrameSender) {
+        self.handle_if(frame, replies, |_| true);
+    }
+
+    /// Like [`RaftHost::handle`], for a peer that may speak only in some groups. `may_speak` is asked for each group that the frame names
+    /// and that has a replica here.
+    pub fn handle_if(&self, frame: Frame, replies: &FrameSender, may_speak: impl Fn(GroupId) -> bool) {
         let number = frame.request;
         match Request::from_frame(frame) {
             Ok((_, Request::Beats(beats, lease))) => {
-                let reply = {
-                    let members = self.0.members.read().unwrap_or_else(PoisonError::into_inner);
-                    beats::receive(&members, &beats, lease)
-                };
+                let reply =
+                    beats::receive(|group| self.0.member(group).filter(|_| may_speak(group)), &beats, lease);
                 // A full queue means that the peer does not read. It then gets no promise.
                 let _ = replies.try_send(reply.into_frame(number, replies.level()));
             }
             Ok((to, request)) => match self.0.member(to.group).filter(|member| member.node == to.node) {
+                Some(_) if !may_speak(to.group) => {
+                    let reason = format!("the sender is not known as a member here: group={}", to.group);
+                    receive::refuse(number, reason, replies);
+                }
                 Some(member) => {
                     receive::dispatch(member, request, number, replies.clone(), &self.0.intake);
                 }

@@ -221,14 +221,18 @@ mod tests {
     use crate::types::LeaderId;
     use peers::Address;
     use prometheus_client::registry::Registry;
+    use spline_trust::Role;
     use spline_types::Level;
     use spline_wire::Identity;
     use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
     async fn a_peer_that_is_away_is_not_asked_again_at_once() {
-        let peers =
-            Arc::new(Peers::new(Identity::default(), Arc::new(Metrics::register(&mut Registry::default()))));
+        let peers = Arc::new(Peers::new(
+            Identity::default(),
+            Role::Chunkserver,
+            Arc::new(Metrics::register(&mut Registry::default())),
+        ));
         let throttle = Arc::new(snapshot::Throttle::new(0));
         let promise = Arc::new(Promise::new(BACKOFF, None));
         let mut factory = Factory {
@@ -251,8 +255,11 @@ mod tests {
 
     #[tokio::test]
     async fn who_asks_a_peer_to_take_over_reads_under_that_lease_no_more() {
-        let peers =
-            Arc::new(Peers::new(Identity::default(), Arc::new(Metrics::register(&mut Registry::default()))));
+        let peers = Arc::new(Peers::new(
+            Identity::default(),
+            Role::Chunkserver,
+            Arc::new(Metrics::register(&mut Registry::default())),
+        ));
         let (promise, throttle) =
             (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
         let acks = Arc::<Acks>::default();
@@ -276,8 +283,11 @@ mod tests {
     #[tokio::test]
     async fn a_request_for_a_vote_names_the_leader_that_handed_over() {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
-        let peers =
-            Arc::new(Peers::new(Identity::default(), Arc::new(Metrics::register(&mut Registry::default()))));
+        let peers = Arc::new(Peers::new(
+            Identity::default(),
+            Role::Chunkserver,
+            Arc::new(Metrics::register(&mut Registry::default())),
+        ));
         let address = Address { socket: listener.local_addr().expect("bound"), store: String::new() };
         peers.set_addresses([(HostId(2), address)].into());
         let (promise, throttle) =

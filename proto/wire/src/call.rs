@@ -12,6 +12,7 @@ use crate::error::WireError;
 use crate::frame::{Frame, Kind};
 use crate::greeting::Greeting;
 use bytes::Bytes;
+use spline_trust::Role;
 use spline_types::Level;
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -54,6 +55,7 @@ pub struct Caller(Arc<Peer>);
 #[derive(Debug)]
 struct Peer {
     addr: SocketAddr,
+    role: Role,
     greeting: Greeting,
     state: Mutex<State>,
     /// Held while connecting, so that one call connects and the others wait for that.
@@ -99,10 +101,15 @@ struct Pending {
 }
 
 impl Caller {
-    /// Calls the peer at `addr`, if it is the one that `greeting` names. Connects at the first call.
+    /// Calls the chunkserver at `addr`, if it is the one that `greeting` names. Connects at the first call.
     pub fn new(addr: SocketAddr, greeting: Greeting) -> Self {
+        Self::to(Role::Chunkserver, addr, greeting)
+    }
+
+    /// Like [`Caller::new`], for a server that has `role`.
+    pub fn to(role: Role, addr: SocketAddr, greeting: Greeting) -> Self {
         let (state, connecting) = (Mutex::new(State::Idle), tokio::sync::Mutex::default());
-        Self(Arc::new(Peer { addr, greeting, state, connecting }))
+        Self(Arc::new(Peer { addr, role, greeting, state, connecting }))
     }
 
     /// The peer's address.
@@ -188,7 +195,7 @@ impl Peer {
             State::Idle | State::Up(_) => RECONNECT_PAUSE_MIN,
         };
         let limit = deadline.saturating_duration_since(now).min(CONNECT_LIMIT);
-        match connection::connect(self.addr, &self.greeting, limit).await {
+        match connection::connect(self.addr, self.role, &self.greeting, limit).await {
             Ok((sender, receiver)) => {
                 let link = Arc::new(Link::start(self.addr, sender, receiver));
                 *self.state() = State::Up(link.clone());
@@ -202,6 +209,14 @@ impl Peer {
                     // A disk or an address was changed: an operator must act.
                     WireError::Refused { .. } if !is_known => {
                         tracing::warn!(peer = %self.addr, %error, "peer refuses the connection");
+                    }
+                    WireError::Impostor { .. } if !is_known => {
+                        tracing::warn!(peer = %self.addr, %error, "can not connect")
+                    }
+                    WireError::Io(error)
+                        if !is_known && error.kind() == std::io::ErrorKind::PermissionDenied =>
+                    {
+                        tracing::warn!(peer = %self.addr, %error, "can not connect");
                     }
                     _ => tracing::debug!(peer = %self.addr, %error, "can not connect"),
                 }

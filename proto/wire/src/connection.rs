@@ -4,13 +4,16 @@
 //! `bounded`: each connection has one read buffer of [`READ_BYTES`] and at most one payload of the largest size. [`Outbox`] limits the send
 //! queue.
 
+use crate::access::check_server;
 use crate::error::WireError;
 use crate::frame::{Frame, HEADER_BYTES, Head, Kind, crc32c};
 use crate::greeting::{Greeting, Identity, REASON_BYTES_MAX};
 use crate::outbox::{Closed, Outbox, TrySendError, WeakOutbox};
 use crate::version::{self, PREFACE_BYTES, Version};
 use bytes::{BufMut, Bytes, BytesMut};
+use spline_trust::{Role, Stream, Trust};
 use spline_types::Level;
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -23,22 +26,66 @@ const READ_ROOM_MIN: usize = 16 << 10;
 /// A payload of at least this length that has not arrived yet is read into its own buffer, without a copy.
 const OWN_BUFFER_BYTES_MIN: usize = 16 << 10;
 
-/// Connects to `addr`, negotiates a version and greets the peer, all within `timeout`.
+/// A connection that can be read and written by two tasks.
+pub trait Socket {
+    /// Its two halves.
+    ///
+    /// # Errors
+    /// Those of the system.
+    fn halves(
+        self,
+    ) -> io::Result<(impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static)>;
+}
+
+impl Socket for Stream {
+    fn halves(
+        self,
+    ) -> io::Result<(impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static)> {
+        Ok(self.into_split())
+    }
+}
+
+impl Socket for TcpStream {
+    fn halves(
+        self,
+    ) -> io::Result<(impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static)> {
+        self.set_nodelay(true)?;
+        Ok(self.into_split())
+    }
+}
+
+/// Connects with the trust of this process to a server that has `role`, negotiates a version and greets it, all within `timeout`.
 ///
 /// # Errors
-/// `Io` and `Timeout` if there is no connection; `NotSpline` and `Versions` if the peer has no protocol or version in common with this
-/// build; `Refused` if it is not the one that `greeting` names.
+/// `Io` and `Timeout` if there is no connection, and those of [`introduce`].
 pub async fn connect(
     addr: SocketAddr,
+    role: Role,
     greeting: &Greeting,
     timeout: Duration,
 ) -> Result<(FrameSender, FrameReceiver), WireError> {
+    let trust = spline_trust::current();
     let made = tokio::time::timeout(timeout, async {
-        let stream = TcpStream::connect(addr).await?;
-        let (sender, receiver) = agree(stream).await?;
-        greet(sender, receiver, greeting).await
+        introduce(&trust, trust.connect(addr, role).await?, role, greeting).await
     });
     made.await.unwrap_or(Err(WireError::Timeout { limit: timeout }))
+}
+
+/// Negotiates a version with a server that has `role`, and greets it. Has no time limit of its own.
+///
+/// # Errors
+/// `Impostor` if the server may not be the one that `greeting` names, `Refused` if it says that it is not, or refuses this process;
+/// `NotSpline` and `Versions` if it has no protocol or version in common with this build.
+pub async fn introduce(
+    trust: &Trust,
+    stream: Stream,
+    role: Role,
+    greeting: &Greeting,
+) -> Result<(FrameSender, FrameReceiver), WireError> {
+    check_server(trust, stream.peer(), role, greeting.to.id)
+        .map_err(|reason| WireError::Impostor { reason })?;
+    let (sender, receiver) = agree(stream).await?;
+    greet(sender, receiver, greeting).await
 }
 
 /// Negotiates a version with a peer that has connected. Accepts it, within `timeout`, if it wants to speak with `me` and knows the
@@ -47,21 +94,35 @@ pub async fn connect(
 /// # Errors
 /// As [`connect`]; `NotForUs` if the peer wants to speak with another process, or is too old.
 pub async fn accept(
-    stream: TcpStream,
+    stream: impl Socket,
     me: &Identity,
     level: Level,
     timeout: Duration,
 ) -> Result<(FrameSender, FrameReceiver), WireError> {
+    accept_if(stream, me, level, timeout, |_| Ok(())).await.map(|(sender, receiver, ())| (sender, receiver))
+}
+
+/// Like [`accept`], if `judge` admits the identity that the peer claims. A peer of version 1 claims the default one.
+///
+/// # Errors
+/// As [`accept`]; `NotForUs` with the reason that `judge` gave, which the peer is told too.
+pub async fn accept_if<T>(
+    stream: impl Socket,
+    me: &Identity,
+    level: Level,
+    timeout: Duration,
+    judge: impl FnOnce(&Identity) -> Result<T, String>,
+) -> Result<(FrameSender, FrameReceiver, T), WireError> {
     let made = tokio::time::timeout(timeout, async {
-        let (sender, receiver) = agree(stream).await?;
-        let_in(sender, receiver, me, level).await
+        let (sender, mut receiver) = agree(stream).await?;
+        let verdict = let_in(&sender, &mut receiver, me, level, judge).await?;
+        Ok((sender, receiver, verdict))
     });
     made.await.unwrap_or(Err(WireError::Timeout { limit: timeout }))
 }
 
-async fn agree(stream: TcpStream) -> Result<(FrameSender, FrameReceiver), WireError> {
-    stream.set_nodelay(true)?;
-    let (read, write) = stream.into_split();
+async fn agree(stream: impl Socket) -> Result<(FrameSender, FrameReceiver), WireError> {
+    let (read, write) = stream.halves()?;
     split(read, write).await
 }
 
@@ -90,30 +151,34 @@ async fn greet(
 }
 
 /// Receives a greeting, and answers it or refuses the peer.
-async fn let_in(
-    sender: FrameSender,
-    mut receiver: FrameReceiver,
+async fn let_in<T>(
+    sender: &FrameSender,
+    receiver: &mut FrameReceiver,
     me: &Identity,
     level: Level,
-) -> Result<(FrameSender, FrameReceiver), WireError> {
+    judge: impl FnOnce(&Identity) -> Result<T, String>,
+) -> Result<T, WireError> {
     let is_new_enough = sender.level().is_enough_for(level);
     if sender.version < Version::V2 as u16 {
-        return is_new_enough.map(|()| (sender, receiver)).map_err(|reason| WireError::NotForUs { reason });
+        return is_new_enough
+            .and_then(|()| judge(&Identity::default()))
+            .map_err(|reason| WireError::NotForUs { reason });
     }
-    let first = receiver.next().await?.ok_or(WireError::Truncated)?;
-    if first.kind != Kind::Greeting {
-        return Err(WireError::Malformed { what: "first frame is no greeting", value: first.kind as u64 });
+    let greeting = receiver.greeting().await?;
+    // Judged first: the other reasons tell of this server.
+    match judge(&greeting.from).and_then(|verdict| greeting.is_for(me).and(is_new_enough).map(|()| verdict)) {
+        Ok(verdict) => {
+            let answer = Greeting { from: me.clone(), to: greeting.from.party.clone() };
+            say(sender, Kind::Greeting, answer.encode()).await?;
+            receiver.peer = Some(greeting.from);
+            Ok(verdict)
+        }
+        Err(reason) => {
+            // The peer is refused, whether it receives the reason or not.
+            let _ = say(sender, Kind::Refusal, reason.clone().into()).await;
+            Err(WireError::NotForUs { reason })
+        }
     }
-    let greeting = Greeting::decode(&first.meta)?;
-    if let Err(reason) = greeting.is_for(me).and(is_new_enough) {
-        // The peer is refused, whether it receives the reason or not.
-        let _ = say(&sender, Kind::Refusal, reason.clone().into()).await;
-        return Err(WireError::NotForUs { reason });
-    }
-    let answer = Greeting { from: me.clone(), to: greeting.from.party.clone() };
-    say(&sender, Kind::Greeting, answer.encode()).await?;
-    receiver.peer = Some(greeting.from);
-    Ok((sender, receiver))
 }
 
 async fn say(sender: &FrameSender, kind: Kind, meta: Bytes) -> Result<(), WireError> {
@@ -249,6 +314,18 @@ impl FrameReceiver {
                 let _ = FrameSender { outbox, version: self.version }.try_send(pong);
             }
         }
+    }
+
+    /// Reads the first frame. Its header is judged alone, so that a peer that is not admitted yet gets no memory for a payload.
+    async fn greeting(&mut self) -> Result<Greeting, WireError> {
+        let mut header = [0; HEADER_BYTES];
+        self.read.read_exact(&mut header).await?;
+        let head = Head::parse(&header, self.version)?;
+        if head.kind != Kind::Greeting || head.payload_bytes > 0 {
+            return Err(WireError::Malformed { what: "first frame is no greeting", value: head.kind as u64 });
+        }
+        self.buffer.extend_from_slice(&header);
+        Greeting::decode(&self.next_any().await?.ok_or(WireError::Truncated)?.meta)
     }
 
     async fn next_any(&mut self) -> Result<Option<Frame>, WireError> {

@@ -50,9 +50,15 @@ pub enum WireError {
         /// The reason, in the peer's words.
         reason: String,
     },
-    /// This process refused the peer, and told it so: the peer expected another process, or is too old.
+    /// This process refused the peer, and told it so: the peer expected another process, is too old, or lacks the right.
     #[error("connection refused: {reason}")]
     NotForUs {
+        /// The reason.
+        reason: String,
+    },
+    /// The server has no right to be the one that was called. Nothing was sent to it.
+    #[error("server is not accepted: {reason}")]
+    Impostor {
         /// The reason.
         reason: String,
     },

@@ -1,4 +1,4 @@
-//! The data plane: frames over TCP between gateways and chunkservers, and among chunkservers for raft.
+//! The data plane: frames over TCP or TLS between gateways and chunkservers, and among chunkservers for raft.
 //!
 //! Called by the cluster client, raft and the chunkserver.
 //!
@@ -8,7 +8,9 @@
 //!
 //! Modules in the order in which a request meets them: [`chunk`] (its meta) → [`call`] → [`frame`] → [`outbox`] → [`connection`] →
 //! [`fault`] (on the way back). [`greeting`] identifies the two sides, [`version`] lists the changes between versions.
+//! [`access`] says who may connect.
 
+pub mod access;
 pub mod call;
 pub mod chunk;
 pub mod connection;
@@ -21,8 +23,9 @@ pub mod version;
 
 mod error;
 
+pub use access::Door;
 pub use call::{CallError, Caller};
-pub use connection::{FrameReceiver, FrameSender, accept, connect, split};
+pub use connection::{FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split};
 pub use error::WireError;
 pub use frame::{Frame, Kind};
 pub use greeting::{Greeting, Identity, Party};

@@ -298,7 +298,9 @@ async fn run(mut writer: impl AsyncWrite + Unpin, shared: Closing) {
             }
         };
     }
-    if let Err(error) = writer.shutdown().await {
+    if let Err(error) =
+        tokio::time::timeout(STALL_LIMIT, writer.shutdown()).await.unwrap_or_else(|late| Err(late.into()))
+    {
         tracing::debug!(%error, "connection did not shut down cleanly");
     }
 }
@@ -337,6 +339,8 @@ async fn write_all(writer: &mut (impl AsyncWrite + Unpin), batch: &mut Batch) ->
             batch.pieces.pop_front();
         }
     }
+    // TLS keeps what the socket did not take, and sends it only when asked.
+    tokio::time::timeout(STALL_LIMIT, writer.flush()).await??;
     batch.clear();
     Ok(total)
 }

@@ -3,7 +3,8 @@
 use crate::retry::{Answer, Outcome};
 use bytes::Bytes;
 use spline_rpc::cluster_id::ClusterId;
-use spline_types::ChunkCommand;
+use spline_trust::Role;
+use spline_types::{ChunkCommand, CopysetId};
 use spline_wire::chunk::{Reply, encode_request};
 use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
 use std::collections::HashMap;
@@ -23,7 +24,8 @@ pub(super) struct Chunkservers {
 
 #[derive(Debug, Default)]
 struct Known {
-    callers: HashMap<SocketAddr, Caller>,
+    /// By role too: a host that was accepted as a worker must get no request for a chunkserver.
+    callers: HashMap<(SocketAddr, Role), Caller>,
     /// Which chunkserver is expected at each address, if the metadata server has said so: an address may now belong to another one.
     greetings: HashMap<SocketAddr, Greeting>,
 }
@@ -36,7 +38,9 @@ impl Chunkservers {
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
-        let caller = self.caller(to);
+        // Workers have the gateways' role.
+        let role = if command.copyset == CopysetId::WORKERS { Role::Gateway } else { Role::Chunkserver };
+        let caller = self.caller(to, role);
         let meta = |level| encode_request(command, level);
         let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await?;
         let reply = Reply::decode(&frame.meta)
@@ -52,7 +56,7 @@ impl Chunkservers {
 
     /// Connects, if there is no connection yet. A failure is left to the next attempt.
     pub(super) async fn connect(&self, to: SocketAddr, deadline: Instant) {
-        self.caller(to).connect(deadline).await;
+        self.caller(to, Role::Chunkserver).connect(deadline).await;
     }
 
     /// Records which chunkserver the metadata server expects at each address. Connections to any other there are dropped.
@@ -66,20 +70,24 @@ impl Chunkservers {
             }
             let from = Identity { cluster: cluster.clone(), party: Party::default() };
             known.greetings.insert(*address, Greeting { from, to: party.clone() });
-            known.callers.remove(address);
+            for role in Role::ALL {
+                known.callers.remove(&(*address, role));
+            }
         }
     }
 
-    fn caller(&self, to: SocketAddr) -> Caller {
+    fn caller(&self, to: SocketAddr, role: Role) -> Caller {
         // Only complete entries are added and removed, so poisoned maps are usable.
-        if let Some(caller) = self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&to) {
+        if let Some(caller) =
+            self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&(to, role))
+        {
             return caller.clone();
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         known.make_room();
         let Known { callers, greetings } = &mut *known;
         let greeting = || greetings.get(&to).cloned().unwrap_or_default();
-        callers.entry(to).or_insert_with(|| Caller::new(to, greeting())).clone()
+        callers.entry((to, role)).or_insert_with(|| Caller::to(role, to, greeting())).clone()
     }
 }
 

@@ -7,7 +7,7 @@
 //!
 //! An accepted heartbeat is a promise on which leases rely; see `crate::promise`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,10 +71,10 @@ fn leader_of(beat: &Beat) -> LeaderId {
     LeaderId { term: beat.term, node_id: beat.leader.0 }
 }
 
-/// Answers heartbeats that leaders send to the groups in `members`.
-pub(crate) fn receive(members: &HashMap<GroupId, Arc<Member>>, beats: &[Beat], lease: Lease) -> Reply {
+/// Answers heartbeats that leaders send to the groups that `find` returns.
+pub(crate) fn receive(find: impl Fn(GroupId) -> Option<Arc<Member>>, beats: &[Beat], lease: Lease) -> Reply {
     let is_heard = |beat: &Beat| {
-        let member = members.get(&beat.to.group).filter(|member| member.node == beat.to.node);
+        let member = find(beat.to.group).filter(|member| member.node == beat.to.node);
         member.is_some_and(|member| member.hears(leader_of(beat), lease, beat.committed))
     };
     let refused = (0..).zip(beats).filter(|(_, beat)| !is_heard(beat)).map(|(position, _)| position);

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use spline_trust::Role;
 use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting, Identity, Kind, Party};
 use tokio::sync::{mpsc, oneshot};
 
@@ -35,6 +36,7 @@ pub struct Address {
 /// The address book and the connections.
 pub(crate) struct Peers {
     me: Identity,
+    role: Role,
     book: Mutex<HashMap<HostId, Address>>,
     peers: Mutex<HashMap<HostId, Arc<Peer>>>,
     pub(crate) metrics: Arc<Metrics>,
@@ -43,6 +45,7 @@ pub(crate) struct Peers {
 /// One peer. Calls read `slot`. `connecting` lets one task connect while others wait for it.
 pub(crate) struct Peer {
     me: Identity,
+    role: Role,
     presence: Arc<Presence>,
     slot: Mutex<Slot>,
     connecting: tokio::sync::Mutex<()>,
@@ -63,8 +66,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Peers {
-    pub(crate) fn new(me: Identity, metrics: Arc<Metrics>) -> Peers {
-        Peers { me, book: Mutex::default(), peers: Mutex::default(), metrics }
+    pub(crate) fn new(me: Identity, role: Role, metrics: Arc<Metrics>) -> Peers {
+        Peers { me, role, book: Mutex::default(), peers: Mutex::default(), metrics }
     }
 
     /// Replaces the address book; connections to addresses that are no longer in it are cut.
@@ -86,6 +89,7 @@ impl Peers {
             let presence = Arc::new(Presence::new(host));
             Arc::new(Peer {
                 me: self.me.clone(),
+                role: self.role,
                 presence,
                 slot,
                 connecting: Default::default(),
@@ -139,7 +143,7 @@ impl Peer {
         };
         let to = Party { id: self.host().0, store: address.store.clone() };
         let greeting = Greeting { from: self.me.clone(), to };
-        let made = spline_wire::connect(address.socket, &greeting, CONNECT_LIMIT).await;
+        let made = spline_wire::connect(address.socket, self.role, &greeting, CONNECT_LIMIT).await;
         let mut slot = lock(&self.slot);
         match made {
             Ok((sender, receiver)) if slot.address.as_ref() == Some(&address) => {

@@ -174,7 +174,10 @@ async fn a_peer_that_says_nothing_is_given_up() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let addr = listener.local_addr().expect("bound");
     let limit = Duration::from_millis(20);
-    assert!(matches!(connect(addr, &Greeting::default(), limit).await, Err(WireError::Timeout { .. })));
+    assert!(matches!(
+        connect(addr, Role::Chunkserver, &Greeting::default(), limit).await,
+        Err(WireError::Timeout { .. })
+    ));
     let stream = TcpStream::connect(addr).await.expect("connects");
     let (_silent, _) = listener.accept().await.expect("first");
     assert!(matches!(
@@ -194,7 +197,7 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
     let meet = async |store: &str, level| {
         let greeting = Greeting { from: from.clone(), to: party(2, store) };
         let accept = async { accept(listener.accept().await.expect("comes").0, &me, level, limit).await };
-        tokio::join!(connect(addr, &greeting, limit), accept)
+        tokio::join!(connect(addr, Role::Chunkserver, &greeting, limit), accept)
     };
     let (connected, accepted) = meet("new", Level::NAMED).await;
     let ((sender, receiver), (_, mut accepted)) = (connected.expect("is meant"), accepted.expect("is meant"));
@@ -226,4 +229,16 @@ async fn a_gateway_of_version_1_says_nothing_and_is_let_in_until_the_level_is_ra
     };
     assert_eq!(come(Level::FIRST).await.expect("is served").1.peer(), None);
     assert!(matches!(come(Level::NAMED).await, Err(WireError::NotForUs { .. })));
+}
+
+#[tokio::test]
+async fn nothing_but_a_small_greeting_is_read_of_a_peer_that_is_not_admitted_yet() {
+    for (kind, bytes) in [(Kind::Greeting, 1 << 20), (Kind::ChunkRequest, 1 << 20), (Kind::Ping, 0)] {
+        let frame = Frame { kind, request: 0, meta: Bytes::new(), payload: vec![vec![0; bytes].into()] };
+        let newest = version::choose(version::preface()).expect("its own");
+        let sent = [&version::preface()[..], &frame.header(newest).expect("fits")].concat();
+        let (_, mut receiver) = split(io::Cursor::new(sent), tokio::io::sink()).await.expect("agrees");
+        let refused = receiver.greeting().await;
+        assert!(matches!(refused, Err(WireError::Malformed { .. })), "{kind:?} {refused:?}");
+    }
 }

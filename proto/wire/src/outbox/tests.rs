@@ -99,3 +99,11 @@ async fn a_peer_that_takes_nothing_is_given_up() {
     assert!(before.elapsed() >= STALL_LIMIT);
     drop(far);
 }
+
+#[tokio::test(start_paused = true)]
+async fn nothing_stays_in_a_writer_that_buffers() {
+    let (near, mut far) = tokio::io::duplex(64);
+    let outbox = Outbox::start(tokio::io::BufWriter::new(near));
+    outbox.send(&[7], Bytes::new(), Vec::new()).await.expect("is open");
+    assert_eq!(tokio::time::timeout(STALL_LIMIT, far.read_u8()).await.expect("arrives").expect("reads"), 7);
+}
