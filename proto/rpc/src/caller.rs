@@ -1,23 +1,26 @@
-//! Identifies the caller: the kernel tells which user owns the other end of a connection, and the user's groups.
+//! Identifies the caller: by the kernel on this host, by its certificate on another one.
 //!
-//! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`tcp`] TCP connections. Must not know which call it is. There are
-//! no keys yet, so callers on other hosts can not be told apart.
+//! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`spline_trust::Gate`] TCP. Must not know which call it is.
 
-pub mod tcp;
 pub mod unix;
+mod who;
+
+pub use who::Who;
 
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
+use spline_trust::{Host, Peer, PeerKind};
 use std::ffi::CString;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
-use tonic::codegen::http::Extensions;
-use tonic::transport::server::TcpConnectInfo;
+use std::sync::OnceLock;
+use tonic::codegen::http::HeaderMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// Members of this group may do the same as root with volumes, cluster and gateway.
 pub const ADMINS: &str = "spline-admin";
-/// How long the list of this host's addresses is cached. It takes longer to get than the owner of a connection.
-const ADDRESSES_AGE: Duration = Duration::from_secs(1);
+/// Key of the gRPC metadata that names the user for whom a call is made.
+const USER: &str = "spline-user";
+/// Longest name of a user, bytes: that of Linux.
+const USER_BYTES_MAX: usize = 255;
 
 /// The sender of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,82 +32,63 @@ pub enum Caller {
         /// Groups of the process that has connected.
         groups: Vec<u32>,
     },
-    /// An unknown process on this host: it has closed its end of the connection, or the kernel could not tell the user.
+    /// An unknown process on this host: the kernel could not tell the user.
     Unknown,
-    /// A program on another host.
-    Elsewhere,
+    /// A host with a certificate of this cluster.
+    Certified(Host, IpAddr),
+    /// A program in a network that may speak plain text. It may do everything.
+    Plain(IpAddr),
+    /// Any other program.
+    Nobody(IpAddr),
 }
 
-/// Identifies callers with the help of the kernel.
-#[derive(Debug)]
-pub struct Callers {
-    /// Whether the kernel reports the owners of TCP connections.
-    tells: bool,
-    addresses: Mutex<Option<(Instant, Vec<IpAddr>)>>,
-}
-
-impl Default for Callers {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl Callers {
-    /// Finds out whether the kernel reports the owners of TCP connections. If it does not, all TCP callers are treated as if they were on
-    /// another host: refusing the cluster's own processes would stop the cluster.
-    pub fn new() -> Self {
-        let told = tcp::tells();
-        if let Err(error) = &told {
-            tracing::warn!(
-                %error,
-                "kernel does not tell who owns TCP connections, so every user of this host may change volumes; does the service's unit \
-                 forbid AF_NETLINK (restart it after a change), or does the kernel lack tcp_diag?"
-            );
+impl From<Peer> for Caller {
+    fn from(Peer { address, kind }: Peer) -> Self {
+        match kind {
+            PeerKind::Local(uid) => Self::User { uid, groups: Vec::new() },
+            PeerKind::Certified(host) => Self::Certified(host, address.ip()),
+            PeerKind::Plain => Self::Plain(address.ip()),
+            PeerKind::Nobody => Self::Nobody(address.ip()),
         }
-        Self { tells: told.is_ok(), addresses: Mutex::default() }
-    }
-
-    /// The sender of a request with these extensions.
-    pub(crate) fn of(&self, extensions: &Extensions) -> Caller {
-        if let Some(peer) = extensions.get::<unix::Peer>() {
-            return peer
-                .uid
-                .map_or(Caller::Unknown, |uid| Caller::User { uid, groups: peer.groups.to_vec() });
-        }
-        let info = extensions.get::<TcpConnectInfo>();
-        let Some((here, there)) = info.and_then(|info| info.local_addr().zip(info.remote_addr())) else {
-            return Caller::Unknown;
-        };
-        if !self.tells {
-            return Caller::Elsewhere;
-        }
-        match tcp::user_of(there, here) {
-            Ok(Some(uid)) => Caller::User { uid, groups: Vec::new() },
-            _ if there.ip() == here.ip() || self.is_ours(there.ip().to_canonical()) => Caller::Unknown,
-            _ => Caller::Elsewhere,
-        }
-    }
-
-    /// Whether the address belongs to this host.
-    fn is_ours(&self, address: IpAddr) -> bool {
-        if address.is_loopback() {
-            return true;
-        }
-        let mut known = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = known.take().filter(|(since, _)| since.elapsed() < ADDRESSES_AGE);
-        let (_, addresses) = known.insert(fresh.unwrap_or_else(|| (Instant::now(), tcp::addresses())));
-        addresses.contains(&address)
     }
 }
 
 impl Caller {
-    /// Whether the caller may do everything: root, this process's own user, and callers on other hosts.
-    pub fn is_trusted(&self) -> bool {
+    /// Whether the caller is a user of this host, other than root and this process's own.
+    pub fn is_ordinary(&self) -> bool {
+        matches!(self, Self::User { uid, .. } if *uid != 0 && *uid != rustix::process::geteuid().as_raw())
+    }
+
+    /// Its label in metrics.
+    pub(crate) const fn kind(&self) -> &'static str {
         match self {
-            Self::User { uid, .. } => *uid == 0 || *uid == rustix::process::geteuid().as_raw(),
-            Self::Unknown => false,
-            Self::Elsewhere => true,
+            Self::User { .. } => "user",
+            Self::Unknown => "unknown",
+            Self::Certified(..) => "host",
+            Self::Plain(_) => "plain",
+            Self::Nobody(_) => "nobody",
         }
+    }
+
+    pub(crate) const fn address(&self) -> Option<IpAddr> {
+        match self {
+            Self::User { .. } | Self::Unknown => None,
+            Self::Certified(_, address) | Self::Plain(address) | Self::Nobody(address) => Some(*address),
+        }
+    }
+
+    /// `named` is believed from a certified host, root and this process's own user. `here` is this host. May block for ordinary users.
+    pub(crate) fn who(&self, named: Option<String>, here: Option<Host>) -> Who {
+        static OWN: OnceLock<String> = OnceLock::new();
+        let (user, host) = match self {
+            Self::User { uid, .. } if self.is_ordinary() => (Some(name_or_number(*uid)), here),
+            Self::User { .. } if named.is_some() => (named, here),
+            Self::User { uid: 0, .. } => (Some("root".to_owned()), here),
+            Self::User { uid, .. } => (Some(OWN.get_or_init(|| name_or_number(*uid)).clone()), here),
+            Self::Certified(host, _) => (named, Some(host.clone())),
+            Self::Unknown | Self::Plain(_) | Self::Nobody(_) => (None, None),
+        };
+        Who { user, host, address: self.address() }
     }
 
     /// Whether the caller is in the group of admins, according to the kernel or the group file. With the file, new members need not log in
@@ -128,11 +112,30 @@ pub(crate) fn name_of(uid: u32) -> Option<String> {
     User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name)
 }
 
+/// The user's name if a call can carry it, else the number. May block, like [`Caller::is_admin`].
+pub fn name_or_number(uid: u32) -> String {
+    name_of(uid).filter(|name| is_name(name)).unwrap_or_else(|| uid.to_string())
+}
+
+/// Names the user for whom a call is made.
+pub fn name_user(metadata: &mut MetadataMap, user: &str) {
+    if let Ok(value) = MetadataValue::try_from(user) {
+        metadata.insert(USER, value);
+    }
+}
+
+/// The user that a call names.
+pub(crate) fn user_in(headers: &HeaderMap) -> Option<String> {
+    headers.get(USER)?.to_str().ok().filter(|name| is_name(name)).map(str::to_owned)
+}
+
+fn is_name(text: &str) -> bool {
+    (1..=USER_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Read;
-    use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
     #[test]
     fn groups_are_those_of_the_group_file() {
@@ -142,51 +145,20 @@ mod tests {
         assert_eq!(name_of(0).as_deref(), Some("root"));
     }
 
-    fn over(here: std::net::SocketAddr, there: std::net::SocketAddr, callers: &Callers) -> Caller {
-        let mut extensions = Extensions::new();
-        extensions.insert(TcpConnectInfo { local_addr: Some(here), remote_addr: Some(there) });
-        callers.of(&extensions)
-    }
-
     #[test]
-    fn the_kernel_names_the_user_of_an_open_connection() {
-        let callers = Callers::new();
-        let own = Caller::User { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() };
-        for at in [IpAddr::from([127, 0, 0, 1]), std::net::Ipv6Addr::LOCALHOST.into()] {
-            let Ok(listener) = TcpListener::bind((at, 0)) else { continue };
-            let here = listener.local_addr().expect("an address");
-            let client = TcpStream::connect(here).expect("connects");
-            let there = client.local_addr().expect("an address");
-            let (mut accepted, _) = listener.accept().expect("accepts");
-            assert_eq!(over(here, there, &callers), own);
-            drop(client);
-            assert_eq!(accepted.read(&mut [0]).expect("the end"), 0);
-            assert_eq!(over(here, there, &callers), Caller::Unknown, "its sender has closed");
-            drop(accepted);
-            assert_eq!(over(here, here, &callers), Caller::Unknown, "it listens, and has not called");
+    fn a_name_is_not_believed_from_everybody() {
+        let who = |caller: Caller| caller.who(Some("alice".into()), None);
+        let (user, there) = (|uid| Caller::User { uid, groups: Vec::new() }, IpAddr::from([192, 0, 2, 2]));
+        assert_eq!(who(user(0)).to_string(), "alice@localhost");
+        assert_eq!(who(user(54_321)).to_string(), "54321@localhost");
+        for caller in [Caller::Plain(there), Caller::Nobody(there), Caller::Unknown] {
+            let who = who(caller);
+            assert!(who.user.is_none() && !who.is_known(), "{who:?}");
         }
-        assert!(!Caller::Unknown.is_trusted() && !Caller::Unknown.is_admin());
-    }
-
-    #[test]
-    fn a_client_of_the_older_protocol_is_found_too() {
-        let Ok(listener) = TcpListener::bind((std::net::Ipv6Addr::UNSPECIFIED, 0)) else { return };
-        let port = listener.local_addr().expect("an address").port();
-        let _client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connects");
-        let (accepted, there) = listener.accept().expect("accepts");
-        let caller = over(accepted.local_addr().expect("an address"), there, &Callers::new());
-        assert!(matches!(caller, Caller::User { .. }), "{there}: {caller:?}");
-    }
-
-    #[test]
-    fn other_hosts_are_elsewhere() {
-        let callers = Callers::new();
-        let at = |text: &str| text.parse().expect("an address");
-        // Addresses that are reserved for documentation.
-        assert_eq!(over(at("198.51.100.1:6700"), at("198.51.100.2:40000"), &callers), Caller::Elsewhere);
-        assert_eq!(over(at("198.51.100.1:6700"), at("198.51.100.1:40000"), &callers), Caller::Unknown);
-        assert_eq!(over(at("198.51.100.1:6700"), at("127.0.0.1:1"), &callers), Caller::Unknown);
-        let deaf = Callers { tells: false, addresses: Mutex::default() };
-        assert_eq!(over(at("127.0.0.1:1"), at("127.0.0.1:2"), &deaf), Caller::Elsewhere, "as before");
+        for name in ["", "two words", "a\tb", &"a".repeat(USER_BYTES_MAX + 1)] {
+            let mut metadata = MetadataMap::new();
+            name_user(&mut metadata, name);
+            assert_eq!(user_in(&metadata.into_headers()), None);
+        }
     }
 }

@@ -1,30 +1,98 @@
-//! Refuses calls that the caller may not make, before their bodies are read.
+//! Refuses calls that the caller may not make, before their bodies are read. No other code checks the roles of calls.
 //!
-//! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has the role that a call requires, and
-//! [`caller`](crate::caller) identifies who makes it. Gateways and chunkservers are refused with UNAVAILABLE, and try again:
-//! PERMISSION_DENIED would reach guests as an error ([`fault`](crate::fault)).
+//! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has the role that a call requires,
+//! [`caller`](crate::caller) identifies who makes it, and `judge` decides. Refusals are counted and logged.
 
-use crate::caller::{ADMINS, Caller, Callers, name_of};
+mod judge;
+mod lines;
+
+use crate::caller::{Caller, Who, user_in};
+use crate::raw;
+use crate::relay::Relay;
 use crate::rights::{self, Right, Role};
-use nix::unistd::Group;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use spline_trust::Trust;
 use std::future::ready;
-use std::sync::Arc;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 use tonic::Status;
+use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Context, Poll, Service};
 use tonic::server::NamedService;
 
+/// Longest request of a host that joins, bytes. It has a token and a public key.
+pub const JOIN_BYTES_MAX: usize = 16 << 10;
+/// Longest request that looks, from an ordinary user, bytes. Only servers have more to say.
+const LOOK_BYTES_MAX: usize = 1 << 20;
+
+/// What the services of one server share.
+#[derive(Clone)]
+pub struct Guard {
+    trust: Trust,
+    refused: Family<[(&'static str, &'static str); 2], Counter>,
+    lines: Arc<Mutex<lines::Lines>>,
+    relay: Option<Arc<Relay>>,
+}
+
+impl Guard {
+    /// A guard with the trust of this process. Registers its counter.
+    pub fn new(registry: &mut Registry) -> Self {
+        let refused = Family::default();
+        registry.register(
+            "spline_calls_refused",
+            "Calls that the caller had no right to make",
+            refused.clone(),
+        );
+        Self { trust: spline_trust::current(), refused, lines: Arc::default(), relay: None }
+    }
+
+    /// The same guard, but it hands the calls of this host's users that it allows to `relay`, if that takes them.
+    #[must_use]
+    pub fn relaying(&self, relay: Relay) -> Self {
+        Self { relay: Some(Arc::new(relay)), ..self.clone() }
+    }
+
+    /// `named` is the user in whose name the call claims to be made.
+    async fn admit(
+        &self,
+        caller: &Caller,
+        right: &'static Right,
+        named: Option<String>,
+    ) -> Result<Who, Status> {
+        let (asking, here) = (caller.clone(), self.trust.host());
+        let decide = move || judge::judge(&asking, right).map(|()| asking.who(named, here));
+        let decided = match caller.is_ordinary() {
+            // Looking up users and groups may use the network.
+            true => tokio::task::spawn_blocking(decide)
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?,
+            false => decide(),
+        };
+        decided.inspect_err(|refusal| {
+            self.refused.get_or_create(&[("call", right.call), ("caller", caller.kind())]).inc();
+            let from = caller.address().unwrap_or(Ipv4Addr::LOCALHOST.into());
+            if self.lines.lock().unwrap_or_else(PoisonError::into_inner).admit(from, Instant::now()) {
+                tracing::warn!(call = right.call, %from, why = refusal.message(), "call refused");
+            }
+        })
+    }
+}
+
 /// A service that only serves callers with the right to call it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
-    callers: Arc<Callers>,
+    guard: Guard,
 }
 
 impl<S> Guarded<S> {
     /// Wraps a service.
-    pub fn new(inner: S, callers: &Arc<Callers>) -> Self {
-        Self { inner, callers: Arc::clone(callers) }
+    pub fn new(inner: S, guard: &Guard) -> Self {
+        Self { inner, guard: guard.clone() }
     }
 }
 
@@ -32,108 +100,57 @@ impl<S: NamedService> NamedService for Guarded<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, A, B> Service<Request<A>> for Guarded<S>
+impl<S> Service<Request<Body>> for Guarded<S>
 where
-    S: Service<Request<A>, Response = Response<B>> + Clone + Send + 'static,
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send + 'static,
     S::Error: Send + 'static,
-    A: Send + 'static,
-    B: Default + Send + 'static,
 {
-    type Response = Response<B>;
+    type Response = Response<Body>;
     type Error = S::Error;
-    type Future = BoxFuture<Response<B>, S::Error>;
+    type Future = BoxFuture<Response<Body>, S::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<A>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let Some(right) = rights::of(request.uri().path()) else {
             // The answer of a server that does not know the call.
             return Box::pin(ready(Ok(Status::unimplemented("").into_http())));
         };
-        if right.role == Role::Reader {
-            return Box::pin(self.inner.call(request));
-        }
-        let caller = self.callers.of(request.extensions());
-        if caller.is_trusted() {
-            return Box::pin(self.inner.call(request));
-        }
         // Call the instance for which `poll_ready` has succeeded, not its clone.
-        let next = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, next);
+        let next = self.clone();
+        let Self { mut inner, guard } = std::mem::replace(self, next);
         Box::pin(async move {
-            // Looking up users and groups may use the network.
-            let judged = tokio::task::spawn_blocking(move || judge(&caller, right)).await;
-            match judged.unwrap_or_else(|error| Err(Status::unavailable(error.to_string()))) {
-                Ok(()) => inner.call(request).await,
-                Err(refusal) => Ok(refusal.into_http()),
+            let caller = request.extensions_mut().remove().unwrap_or(Caller::Unknown);
+            let named = user_in(request.headers());
+            let who = match guard.admit(&caller, right, named).await {
+                Ok(who) => who,
+                Err(refusal) => return Ok(refusal.into_http()),
+            };
+            if let (Some(relay), Some(user)) = (&guard.relay, &who.user)
+                && relay.takes(&caller, right)
+            {
+                return Ok(relay.pass(right, user, request).await);
             }
+            if let Some(bytes_max) = bytes_max(&caller, right) {
+                match raw::read(std::mem::take(request.body_mut()), bytes_max).await {
+                    Ok(message) => *request.body_mut() = raw::body(message),
+                    Err(refusal) => return Ok(refusal.into_http()),
+                }
+            }
+            request.extensions_mut().insert(who);
+            inner.call(request).await
         })
     }
 }
 
-/// Decides on a caller that is not trusted with everything.
-fn judge(caller: &Caller, right: &Right) -> Result<(), Status> {
-    let Caller::User { uid, .. } = caller else {
-        return Err(Status::unavailable(format!(
-            "can not tell whether the caller may {}: it has closed the connection; try again",
-            right.does
-        )));
-    };
-    if right.role == Role::Admin && caller.is_admin() {
-        return Ok(());
-    }
-    let name = name_of(*uid);
-    let who = name.clone().unwrap_or_else(|| uid.to_string());
-    let refused = format!("user {who} may not {}", right.does);
-    if right.role != Role::Admin {
-        let own = rustix::process::geteuid().as_raw();
-        let own = name_of(own).unwrap_or_else(|| own.to_string());
-        return Err(Status::unavailable(format!("{refused}: start it as user {own} or as root")));
-    }
-    // A user without a name can not join a group.
-    let join = name.map(|name| {
-        let is_there = Group::from_name(ADMINS).is_ok_and(|group| group.is_some());
-        let make = if is_there { "" } else { "sudo groupadd --system spline-admin && " };
-        format!(", or join group {ADMINS}: {make}sudo usermod -aG {ADMINS} {name}")
-    });
-    Err(Status::permission_denied(format!("{refused}: use sudo{}", join.unwrap_or_default())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tonic::Code;
-
-    fn judged(uid: u32, call: &str) -> Status {
-        let caller = Caller::User { uid, groups: Vec::new() };
-        judge(&caller, rights::of(call).expect("a call")).expect_err("refused")
-    }
-
-    #[test]
-    fn a_person_is_told_what_to_do() {
-        let nobody =
-            nix::unistd::User::from_name("nobody").expect("asks").expect("every machine has one").uid;
-        let refused = judged(nobody.as_raw(), "/spline.mds.v1.Volumes/Delete");
-        assert_eq!(refused.code(), Code::PermissionDenied);
-        let said = refused.message();
-        assert!(said.starts_with("user nobody may not delete a volume: use sudo, or join group"), "{said}");
-        assert!(said.ends_with("sudo usermod -aG spline-admin nobody"), "{said}");
-        let refused = judged(54_321, "/spline.gateway.v1.Gateway/Upgrade");
-        assert_eq!(refused.message(), "user 54321 may not upgrade the gateway: use sudo");
-    }
-
-    #[test]
-    fn no_refusal_of_a_process_becomes_an_error_of_a_guest() {
-        for right in
-            rights::RIGHTS.iter().filter(|right| matches!(right.role, Role::Gateway | Role::Chunkserver))
-        {
-            for caller in [Caller::User { uid: 54_321, groups: Vec::new() }, Caller::Unknown] {
-                let refused = judge(&caller, right).expect_err("refused");
-                assert_eq!(refused.code(), Code::Unavailable, "{right:?}");
-            }
-        }
+/// The longest request, if it is less than the service takes.
+fn bytes_max(caller: &Caller, right: &Right) -> Option<usize> {
+    match right.role {
+        Role::Joiner => Some(JOIN_BYTES_MAX),
+        Role::Reader if caller.is_ordinary() => Some(LOOK_BYTES_MAX),
+        _ => None,
     }
 }

@@ -5,11 +5,14 @@
 
 mod book;
 
+use crate::caller::name_user;
+use crate::channel::{self, Way};
 use crate::cluster_id::{ClusterId, OtherCluster};
 use crate::fault::cause_of;
 use crate::mds::ListMembersRequest;
 use crate::mds::members_client::MembersClient;
 use book::Book;
+use spline_trust::Role;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 /// Key of the gRPC metadata that lists the servers.
-const SERVERS: &str = "spline-mds";
+pub(crate) const SERVERS: &str = "spline-mds";
 /// Key of the gRPC metadata that marks the answer of a server that does not lead.
 const NOT_LEADER: &str = "spline-not-leader";
 /// Longest wait for a connection to the only server. A running one answers sooner.
@@ -44,6 +47,16 @@ pub fn not_leader(why: &str, addresses: &[String]) -> Status {
     status.metadata_mut().insert(NOT_LEADER, MetadataValue::from_static("1"));
     name_servers(status.metadata_mut(), addresses);
     status
+}
+
+/// Whether this is the answer of [`not_leader`].
+pub fn is_not_leader(status: &Status) -> bool {
+    status.metadata().contains_key(NOT_LEADER)
+}
+
+/// The addresses that an answer lists.
+pub fn servers_in(metadata: &MetadataMap) -> Vec<String> {
+    book::addresses(metadata.get(SERVERS).and_then(|value| value.to_str().ok()).unwrap_or_default())
 }
 
 /// Whether a call may be sent again although it may have been carried out.
@@ -106,7 +119,10 @@ pub enum Failure {
 #[derive(Debug)]
 pub struct Leader {
     limit: Duration,
+    election_limit: Duration,
     silence: Duration,
+    user: Option<String>,
+    way: Way,
     book: Arc<Mutex<Book>>,
     /// Connections by address, and by whether pings watch them.
     channels: Mutex<HashMap<(String, bool), Channel>>,
@@ -117,7 +133,10 @@ impl Leader {
     pub fn new(addresses: Vec<String>, limit: Duration) -> Self {
         Self {
             limit,
+            election_limit: limit,
             silence: SILENCE,
+            user: None,
+            way: Way::Allowed,
             book: Arc::new(Mutex::new(Book::new(addresses))),
             channels: Mutex::default(),
         }
@@ -136,10 +155,32 @@ impl Leader {
         Self { silence, ..self }
     }
 
+    /// Names the user for whom calls are made.
+    #[must_use]
+    pub fn as_user(self, name: impl Into<String>) -> Self {
+        Self { user: Some(name.into()), ..self }
+    }
+
+    pub(crate) fn with_election_limit(self, election_limit: Duration) -> Self {
+        Self { election_limit, ..self }
+    }
+
+    pub(crate) fn with_way(self, way: Way) -> Self {
+        Self { way, ..self }
+    }
+
     /// A client with the same addresses, for large messages. It has connections of its own, and its pings may wait behind a message.
     #[must_use]
     pub fn for_bulk(&self, limit: Duration) -> Self {
-        Self { limit, silence: CONNECT_LIMIT, book: Arc::clone(&self.book), channels: Mutex::default() }
+        Self {
+            limit,
+            election_limit: limit,
+            user: self.user.clone(),
+            way: self.way,
+            silence: CONNECT_LIMIT,
+            book: Arc::clone(&self.book),
+            channels: Mutex::default(),
+        }
     }
 
     /// Makes a call of the leader. `send` makes it on one connection.
@@ -172,6 +213,9 @@ impl Leader {
                 if let Some(cluster) = call.cluster {
                     cluster.attach(request.metadata_mut());
                 }
+                if let Some(user) = &self.user {
+                    name_user(request.metadata_mut(), user);
+                }
                 // The deadline in the request has no effect on a server that does not respond at all.
                 let sent = tokio::time::timeout(self.limit, send(channel, request));
                 let answer =
@@ -203,7 +247,7 @@ impl Leader {
                 }
                 tried.insert(address, cause_of(&status));
             }
-            if !has_followers || begun.elapsed() >= self.limit {
+            if !has_followers || begun.elapsed() >= self.election_limit {
                 return Err(stranger.filter(|_| !has_followers).unwrap_or_else(|| unreachable(&tried)));
             }
             // Without a majority there is no leader for long, so the pauses grow.
@@ -228,7 +272,7 @@ impl Leader {
         let known = lock(&self.channels).get(&key).cloned();
         let channel = match known {
             Some(channel) => channel,
-            None => connect(address, has_others.then_some(self.silence)).await?,
+            None => connect(address, self.way, has_others.then_some(self.silence)).await?,
         };
         lock(&self.channels).insert(key, channel.clone());
         if repeat == Repeat::Never && has_others {
@@ -246,15 +290,18 @@ impl Leader {
 }
 
 /// With `silence`, HTTP/2 pings end calls to a host that is silent for so long.
-async fn connect(address: &str, silence: Option<Duration>) -> Result<Channel, String> {
-    let scheme = if address.starts_with('/') { "unix:" } else { "http://" };
-    let endpoint = Endpoint::from_shared(format!("{scheme}{address}"));
-    let mut endpoint = endpoint.map_err(|error| format!("not an address, write host:port: {error}"))?;
-    if let Some(silence) = silence {
-        endpoint = endpoint.http2_keep_alive_interval(silence / 5).keep_alive_timeout(silence * 4 / 5);
-    }
-    let made = tokio::time::timeout(silence.unwrap_or(CONNECT_LIMIT), endpoint.connect()).await;
-    made.map_err(|_| "no connection in time")?.map_err(|error| cause_of(&Status::from_error(error.into())))
+async fn connect(address: &str, way: Way, silence: Option<Duration>) -> Result<Channel, String> {
+    let limit = silence.unwrap_or(CONNECT_LIMIT);
+    let tune = |endpoint: Endpoint| match silence {
+        Some(silence) => endpoint.http2_keep_alive_interval(silence / 5).keep_alive_timeout(silence * 4 / 5),
+        None => endpoint,
+    };
+    // The channel also connects again by itself, and a handshake with a process that hangs would never end.
+    let made = channel::connect_by(way, spline_trust::current(), address, Role::Mds, |endpoint| {
+        tune(endpoint).connect_timeout(limit)
+    });
+    let made = tokio::time::timeout(limit, made).await;
+    made.map_err(|_| "no connection in time")?.map_err(|error| error.to_string())
 }
 
 /// Whether the server is gone, slow, or can not serve now. A status with a source comes from a broken connection on this side, and may have

@@ -2,7 +2,8 @@
 //!
 //! Called by the `service` modules of the processes and by the cluster client. Knows: the `.proto` files, the [`spline_types::Fault`] that
 //! a gRPC status stands for ([`fault`]), for which cluster a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`rights`],
-//! [`caller`]). [`leader`] finds the metadata server that leads.
+//! [`caller`]). [`leader`] finds the metadata server that leads, and [`relay`] does so for users without a key. [`channel`] and
+//! [`server`] are the two ends of a connection. [`hosts`] keeps policy and certificate up to date.
 //! Must never know: the data plane, raft, which process serves a call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the chunkserver's heartbeat and the command
@@ -10,11 +11,16 @@
 
 pub mod activity;
 pub mod caller;
+pub mod channel;
 pub mod cluster_id;
 pub mod fault;
 pub mod guard;
+pub mod hosts;
 pub mod leader;
+pub mod raw;
+pub mod relay;
 pub mod rights;
+pub mod server;
 
 /// `spline.mds.v1`: volumes, sessions, cluster.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

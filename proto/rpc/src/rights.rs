@@ -2,10 +2,12 @@
 //!
 //! Called by the [`guard`](crate::guard). Has no side effects. A call that is not in the table is refused.
 
-/// The role that a call requires. Everybody is a reader.
+/// The role that a call requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Anybody.
+    /// Whoever reaches the port. The call itself checks a token.
+    Joiner,
+    /// Any user of this host, and any host of the cluster.
     Reader,
     /// An operator: root, or a member of the group `spline-admin`.
     Admin,
@@ -15,12 +17,16 @@ pub enum Role {
     Chunkserver,
     /// A metadata server.
     Mds,
+    /// Any process with the key of a host.
+    Server,
 }
 
 impl Role {
     /// The name of the role in the documentation.
     pub const fn name(self) -> &'static str {
         match self {
+            Self::Joiner => "whoever has a token",
+            Self::Server => "servers",
             Self::Reader => "anybody",
             Self::Admin => "admins",
             Self::Gateway => "gateways",

@@ -5,15 +5,15 @@ use super::recovery::{MESSAGE_BYTES_MAX, Pieces};
 use crate::ledger::Revision;
 use crate::restore::gathering::Gathering;
 use futures_util::future::{Either, Ready, ready};
-use spline_rpc::caller::Callers;
+use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
-use spline_rpc::guard::Guarded;
+use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::mds as pb;
+use spline_rpc::server;
+use spline_trust::Gate;
 use spline_types::ChunkserverId;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Request, Response, Status};
@@ -28,8 +28,9 @@ pub(crate) async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let service =
         pb::recovery_server::RecoveryServer::new(gathering).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let service = OnlyRecovery(Guarded::new(service, &Arc::new(Callers::new())));
-    tonic::transport::Server::builder().serve_with_incoming(service, TcpListenerStream::new(listener)).await
+    let service = OnlyRecovery(Guarded::new(service, &Guard::new(&mut Registry::default())));
+    let incoming = server::incoming(Gate::new(listener, spline_trust::current()));
+    server::serve(tonic::transport::Server::builder(), service, incoming, std::future::pending()).await
 }
 
 fn not_yet() -> Status {

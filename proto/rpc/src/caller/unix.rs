@@ -2,29 +2,17 @@
 //!
 //! Called by the servers for their unix sockets ([`incoming`]). The kernel records user and groups when the client connects.
 
+use super::Caller;
+use crate::server::Connection;
 use std::io;
 use std::mem::size_of;
 use std::os::fd::AsRawFd;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
-use tokio_stream::wrappers::UnixListenerStream;
-use tokio_stream::{Stream, StreamExt};
-use tonic::transport::server::Connected;
+use tokio_stream::Stream;
 
-/// The process at the other end.
-#[derive(Clone, Debug)]
-pub struct Peer {
-    /// `None` if the kernel does not report it.
-    pub(super) uid: Option<u32>,
-    pub(super) groups: Arc<[u32]>,
-}
-
-/// A connection that a tonic server can serve.
-#[derive(Debug)]
-pub struct Local(UnixStream);
+/// Pause after a failed accept, most likely because the process has no file descriptors left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The incoming connections of a socket.
 ///
@@ -32,20 +20,27 @@ pub struct Local(UnixStream);
 /// If this runtime can not use the socket.
 pub fn incoming(
     listener: std::os::unix::net::UnixListener,
-) -> io::Result<impl Stream<Item = io::Result<Local>> + Send> {
+) -> io::Result<impl Stream<Item = Connection> + Send> {
     listener.set_nonblocking(true)?;
-    Ok(UnixListenerStream::new(UnixListener::from_std(listener)?).map(|stream| stream.map(Local)))
+    Ok(futures_util::stream::unfold(UnixListener::from_std(listener)?, |listener| async move {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    let caller = caller_of(&stream);
+                    return Some((Connection::new(stream, caller), listener));
+                }
+                Err(error) => tracing::warn!(%error, "could not accept a connection"),
+            }
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
+    }))
 }
 
-impl Connected for Local {
-    type ConnectInfo = Peer;
-
-    fn connect_info(&self) -> Peer {
-        let Ok(peer) = self.0.peer_cred() else { return Peer { uid: None, groups: Arc::default() } };
-        let mut groups = groups_of(&self.0).unwrap_or_default();
-        groups.push(peer.gid());
-        Peer { uid: Some(peer.uid()), groups: groups.into() }
-    }
+fn caller_of(stream: &UnixStream) -> Caller {
+    let Ok(peer) = stream.peer_cred() else { return Caller::Unknown };
+    let mut groups = groups_of(stream).unwrap_or_default();
+    groups.push(peer.gid());
+    Caller::User { uid: peer.uid(), groups }
 }
 
 /// The supplementary groups of the client.
@@ -76,30 +71,6 @@ fn groups_of(socket: &UnixStream) -> io::Result<Vec<u32>> {
     }
 }
 
-impl AsyncRead for Local {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for Local {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,10 +78,10 @@ mod tests {
     #[tokio::test]
     async fn a_connection_says_whose_it_is() {
         let (one, _other) = UnixStream::pair().expect("opens");
-        let peer = Local(one).connect_info();
-        assert_eq!(peer.uid, Some(rustix::process::geteuid().as_raw()));
+        let Caller::User { uid, groups: told } = caller_of(&one) else { panic!("no user") };
+        assert_eq!(uid, rustix::process::geteuid().as_raw());
         let groups = nix::unistd::getgroups().expect("groups");
-        assert!(groups.iter().all(|group| peer.groups.contains(&group.as_raw())), "{groups:?} {peer:?}");
-        assert!(peer.groups.contains(&rustix::process::getegid().as_raw()));
+        assert!(groups.iter().all(|group| told.contains(&group.as_raw())), "{groups:?} {told:?}");
+        assert!(told.contains(&rustix::process::getegid().as_raw()));
     }
 }

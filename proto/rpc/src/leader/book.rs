@@ -10,6 +10,15 @@ use std::path::PathBuf;
 /// Most listed addresses: twice as many as a group may have.
 const LISTED_MAX: usize = 16;
 
+/// The valid addresses of a list.
+pub(super) fn addresses(list: &str) -> Vec<String> {
+    list.split(',')
+        .filter(|text| text.parse::<SocketAddr>().is_ok())
+        .take(LISTED_MAX)
+        .map(str::to_owned)
+        .collect()
+}
+
 #[derive(Debug)]
 pub(super) struct Book {
     configured: Vec<String>,
@@ -44,8 +53,7 @@ impl Book {
 
     /// Takes the list of an answer. Only the leader's is complete, because a follower may lag.
     pub(super) fn learn(&mut self, list: &str, is_complete: bool) {
-        let told: Vec<String> =
-            list.split(',').filter(|text| text.parse::<SocketAddr>().is_ok()).map(str::to_owned).collect();
+        let told = addresses(list);
         let kept = self.listed.iter().filter(|_| !is_complete);
         let listed: BTreeSet<String> = told.iter().chain(kept).take(LISTED_MAX).cloned().collect();
         if listed == self.listed {

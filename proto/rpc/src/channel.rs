@@ -1,0 +1,103 @@
+//! The caller's end of a gRPC connection. The [`Trust`] decides whether it is encrypted, each time that it is made.
+//!
+//! Called by the [`Leader`](crate::leader::Leader) and the command line, which bring their own time limits.
+
+use crate::fault::cause_of;
+use hyper_util::rt::TokioIo;
+use spline_trust::{PeerKind, Role, Stream, Trust};
+use std::future::ready;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+/// Head start of each address of a name before the next one (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Which servers a caller accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Way {
+    /// All that the policy allows.
+    Allowed,
+    /// Only those that certainly belong to the cluster.
+    Proven,
+}
+
+/// Connects to `host:port`, whose host must have `role`, or to the path of a socket. The channel connects again when it must.
+///
+/// # Errors
+/// The cause, such as "connection refused", or why the server's certificate does not count.
+pub async fn connect(
+    trust: Trust,
+    address: &str,
+    role: Role,
+    tune: impl FnOnce(Endpoint) -> Endpoint,
+) -> io::Result<Channel> {
+    connect_by(Way::Allowed, trust, address, role, tune).await
+}
+
+/// A channel that ends with `stream`.
+///
+/// # Errors
+/// If the stream breaks.
+pub async fn over(stream: Stream) -> io::Result<Channel> {
+    let mut stream = Some(TokioIo::new(stream));
+    let once = tower::service_fn(move |_| {
+        ready(stream.take().ok_or_else(|| io::Error::other("the connection has ended")))
+    });
+    Endpoint::from_static("http://spline").connect_with_connector(once).await.map_err(cause)
+}
+
+pub(crate) async fn connect_by(
+    way: Way,
+    trust: Trust,
+    address: &str,
+    role: Role,
+    tune: impl FnOnce(Endpoint) -> Endpoint,
+) -> io::Result<Channel> {
+    let is_path = address.starts_with('/');
+    let endpoint = Endpoint::from_shared(format!("{}{address}", if is_path { "unix:" } else { "http://" }));
+    let endpoint = tune(
+        endpoint.map_err(|error| io::Error::other(format!("not an address, write host:port: {error}")))?,
+    );
+    if is_path {
+        return endpoint.connect().await.map_err(cause);
+    }
+    let address = address.to_owned();
+    let connector = tower::service_fn(move |_| dial_any(way, trust.clone(), address.clone(), role));
+    endpoint.connect_with_connector(connector).await.map_err(cause)
+}
+
+async fn dial_any(way: Way, trust: Trust, name: String, role: Role) -> io::Result<TokioIo<Stream>> {
+    let mut attempts = futures_util::stream::FuturesUnordered::new();
+    let mut addresses = tokio::net::lookup_host(name).await?;
+    let mut failure = io::Error::other("its name has no address");
+    loop {
+        attempts.extend(addresses.next().map(|address| dial(way, &trust, address, role)));
+        match tokio::time::timeout(HEAD_START, tokio_stream::StreamExt::next(&mut attempts)).await {
+            Ok(Some(Ok(stream))) => return Ok(TokioIo::new(stream)),
+            Ok(Some(Err(error))) => failure = error,
+            Ok(None) => return Err(failure),
+            Err(_) => {}
+        }
+    }
+}
+
+async fn dial(way: Way, trust: &Trust, address: SocketAddr, role: Role) -> io::Result<Stream> {
+    if way == Way::Allowed {
+        return trust.connect(address, role).await;
+    }
+    let stream = trust.connect_securely(address, role).await?;
+    // A process of root beside a server of the user who has the host's key.
+    let keeper = || Some(PeerKind::Local(trust.dir()?.path().metadata().ok()?.uid()));
+    if stream.peer().is_proven() || keeper().as_ref() == Some(&stream.peer().kind) {
+        return Ok(stream);
+    }
+    Err(io::Error::other(format!("{} listens there, who does not have this host's key", stream.peer())))
+}
+
+fn cause(error: tonic::transport::Error) -> io::Error {
+    io::Error::other(cause_of(&Status::from_error(error.into())))
+}

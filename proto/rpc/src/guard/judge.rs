@@ -1,0 +1,101 @@
+//! Decides whether a caller may make a call, and words the refusal.
+//!
+//! Called by the guard. Only calls for admins are refused with PERMISSION_DENIED. Servers make the others too, and must hear UNAVAILABLE
+//! and try again: PERMISSION_DENIED would reach guests as an error ([`fault`](crate::fault)).
+
+use crate::caller::{ADMINS, Caller, name_of};
+use crate::rights::{Right, Role};
+use nix::unistd::Group;
+use spline_trust::Role as HostRole;
+use tonic::{Code, Status};
+
+/// May block if the caller [is an ordinary user](Caller::is_ordinary).
+pub(super) fn judge(caller: &Caller, right: &Right) -> Result<(), Status> {
+    let code = if right.role == Role::Admin { Code::PermissionDenied } else { Code::Unavailable };
+    let refuse = |who: String, remedy: String| {
+        Err(Status::new(code, format!("{who} may not {}: {remedy}", right.does)))
+    };
+    match (caller, right.role) {
+        (_, Role::Joiner) | (Caller::Plain(_), _) => Ok(()),
+        (Caller::Unknown, _) => Err(Status::unavailable(format!(
+            "can not tell whether the caller may {}: the kernel does not name it; try again",
+            right.does
+        ))),
+        (Caller::Nobody(address), _) => refuse(
+            address.to_string(),
+            "it shows no certificate of this cluster; if its host has joined, use sudo, else see spline host add".into(),
+        ),
+        (Caller::Certified(host, _), role) => match of_host(role) {
+            Some(role) if !host.has(role) => refuse(
+                format!("host {}", host.name),
+                format!("it lacks the role {role}; use another host, or see spline host add --role"),
+            ),
+            _ => Ok(()),
+        },
+        (Caller::User { .. }, role) if role == Role::Reader || !caller.is_ordinary() => Ok(()),
+        (Caller::User { .. }, Role::Admin) if caller.is_admin() => Ok(()),
+        (Caller::User { uid, .. }, Role::Admin) => refuse(user(*uid), format!("use sudo{}", or_join(*uid))),
+        (Caller::User { uid, .. }, _) => {
+            refuse(user(*uid), format!("start it as {} or as root", user(rustix::process::geteuid().as_raw())))
+        }
+    }
+}
+
+/// The role that a certificate must name; `None` if any will do.
+const fn of_host(role: Role) -> Option<HostRole> {
+    match role {
+        Role::Joiner | Role::Reader | Role::Server => None,
+        Role::Admin => Some(HostRole::Admin),
+        Role::Gateway => Some(HostRole::Gateway),
+        Role::Chunkserver => Some(HostRole::Chunkserver),
+        Role::Mds => Some(HostRole::Mds),
+    }
+}
+
+fn user(uid: u32) -> String {
+    format!("user {}", crate::caller::name_or_number(uid))
+}
+
+fn or_join(uid: u32) -> String {
+    // A user without a name can not join a group.
+    let Some(name) = name_of(uid) else { return String::new() };
+    let is_there = Group::from_name(ADMINS).is_ok_and(|group| group.is_some());
+    let make = if is_there { "" } else { "sudo groupadd --system spline-admin && " };
+    format!(", or join group {ADMINS}: {make}sudo usermod -aG {ADMINS} {name}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rights;
+
+    fn judged(uid: u32, call: &str) -> Status {
+        let caller = Caller::User { uid, groups: Vec::new() };
+        judge(&caller, rights::of(call).expect("a call")).expect_err("refused")
+    }
+
+    #[test]
+    fn a_person_is_told_what_to_do() {
+        let nobody =
+            nix::unistd::User::from_name("nobody").expect("asks").expect("every machine has one").uid;
+        let refused = judged(nobody.as_raw(), "/spline.mds.v1.Volumes/Delete");
+        assert_eq!(refused.code(), Code::PermissionDenied);
+        let said = refused.message();
+        assert!(said.starts_with("user nobody may not delete a volume: use sudo, or join group"), "{said}");
+        assert!(said.ends_with("sudo usermod -aG spline-admin nobody"), "{said}");
+        let refused = judged(54_321, "/spline.gateway.v1.Gateway/Upgrade");
+        assert_eq!(refused.message(), "user 54321 may not upgrade the gateway: use sudo");
+    }
+
+    #[test]
+    fn no_refusal_of_a_process_becomes_an_error_of_a_guest() {
+        for right in
+            rights::RIGHTS.iter().filter(|right| matches!(right.role, Role::Gateway | Role::Chunkserver))
+        {
+            for caller in [Caller::User { uid: 54_321, groups: Vec::new() }, Caller::Unknown] {
+                let refused = judge(&caller, right).expect_err("refused");
+                assert_eq!(refused.code(), Code::Unavailable, "{right:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Serves gRPC on connections whose other end is known, and tells the [`guard`](crate::guard) who that is.
+//!
+//! Called by the servers, with the connections of a [`Gate`] or a unix socket. Must never know what a call means.
+
+use crate::caller::Caller;
+use crate::guard::JOIN_BYTES_MAX;
+use spline_trust::{Gate, Peer};
+use std::convert::Infallible;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::transport::server::Connected;
+use tonic::transport::{Error, Server};
+
+/// Most calls at a time on a connection without a certificate. A host that joins makes one.
+const STRANGER_CALLS_MAX: u32 = 2;
+/// Most unread bytes of such a connection: the least that HTTP/2 begins with.
+const STRANGER_WINDOW: u32 = 65_535;
+
+trait Io: AsyncRead + AsyncWrite + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Send> Io for T {}
+
+/// A connection, and who is at its other end.
+pub struct Connection {
+    io: Pin<Box<dyn Io>>,
+    caller: Caller,
+}
+
+impl Connection {
+    /// A connection that a gate has accepted.
+    pub fn of_gate((stream, peer): (spline_trust::Stream, Peer)) -> Self {
+        Self::new(stream, peer.into())
+    }
+
+    pub(crate) fn new(io: impl AsyncRead + AsyncWrite + Send + 'static, caller: Caller) -> Self {
+        Self { io: Box::pin(io), caller }
+    }
+}
+
+/// All connections of a gate.
+pub fn incoming(gate: Gate) -> impl Stream<Item = Connection> + Send {
+    futures_util::stream::unfold(gate, |mut gate| async move {
+        Some((Connection::of_gate(gate.accept().await), gate))
+    })
+}
+
+/// Serves until `stop`, and until the calls in progress are answered. Connections without a certificate get little memory.
+///
+/// # Errors
+/// Those of `server`.
+pub async fn serve<S>(
+    server: Server,
+    service: S,
+    incoming: impl Stream<Item = Connection>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send,
+{
+    let narrow = (server.clone())
+        .max_concurrent_streams(STRANGER_CALLS_MAX)
+        .initial_connection_window_size(STRANGER_WINDOW)
+        .initial_stream_window_size(STRANGER_WINDOW)
+        .http2_max_header_list_size(JOIN_BYTES_MAX as u32);
+    let start = |server: Server, service: S| {
+        let (sender, receiver) = mpsc::channel::<io::Result<Connection>>(1);
+        // It also shuts down in an orderly way when the sender is dropped.
+        (
+            sender,
+            server.serve_with_incoming_shutdown(
+                service,
+                ReceiverStream::new(receiver),
+                std::future::pending(),
+            ),
+        )
+    };
+    let ((known, one), (strangers, other)) = (start(server, service.clone()), start(narrow, service));
+    let sort = async move {
+        let mut incoming = pin!(futures_util::StreamExt::take_until(incoming, stop));
+        while let Some(connection) = incoming.next().await {
+            let to = if matches!(connection.caller, Caller::Nobody(_)) { &strangers } else { &known };
+            if to.send(Ok(connection)).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    };
+    tokio::try_join!(one, other, sort).map(drop)
+}
+
+impl Connected for Connection {
+    type ConnectInfo = Caller;
+
+    fn connect_info(&self) -> Caller {
+        self.caller.clone()
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.io.as_mut().poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.io.as_mut().poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io.as_mut().poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io.as_mut().poll_shutdown(cx)
+    }
+}
