@@ -64,6 +64,10 @@ pub struct Config {
     /// Addresses of the metadata servers, `host:port`. Empty: this gateway serves only files.
     #[serde(deserialize_with = "address::servers")]
     pub mds: Vec<String>,
+    /// Directory with this host's key and certificate. All servers of a host share it.
+    pub trust_dir: PathBuf,
+    /// Whether to use TLS within this host too. It protects nothing, and is meant for measurements.
+    pub local_tls: bool,
     /// Directories below which `file:/abs/path` volumes may be. Empty: no files.
     pub file_roots: Vec<PathBuf>,
     /// How files are read and written.
@@ -106,6 +110,8 @@ impl Default for Config {
             admin_socket: "/run/spline/admin.sock".into(),
             metrics_listen: Some(SocketAddr::from(([127, 0, 0, 1], 9710))),
             mds: vec!["127.0.0.1:6700".into()],
+            trust_dir: spline_trust::DEFAULT_DIR.into(),
+            local_tls: false,
             file_roots: Vec::new(),
             file_io: FileIo::default(),
             lend_files: true,
@@ -173,6 +179,7 @@ impl Config {
         for (at, shared) in self.shared_files.iter().enumerate() {
             shared.check(&self.shared_files[..at])?;
         }
+        path::check_absolute("trust_dir", &self.trust_dir)?;
         path::check_absolute("link_socket", &self.link_socket)
     }
 
@@ -183,6 +190,15 @@ impl Config {
         let mut path = self.link_socket.as_os_str().to_owned();
         path.push(".cluster");
         path.into()
+    }
+
+    /// Where the process finds its keys. The policy lies beside the link socket: after a boot, no volume opens without a metadata server.
+    pub fn trust(&self) -> spline_trust::Settings {
+        spline_trust::Settings {
+            dir: Some(self.trust_dir.clone()),
+            policy_file: (!self.mds.is_empty()).then(|| self.link_socket.with_added_extension("policy")),
+            local_tls: self.local_tls,
+        }
     }
 
     /// The file with the Ceph clients of this gateway, beside the link socket for the same reasons.

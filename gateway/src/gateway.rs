@@ -16,6 +16,9 @@ use crate::upgrade::{
 use crate::watchdog;
 use spline_process::listening;
 use spline_process::watchdog::Watchdog;
+use spline_rpc::guard::Guard;
+use spline_rpc::hosts;
+use spline_rpc::relay::Relay;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -57,6 +60,7 @@ struct Parts {
     id: String,
     registry: Arc<Registry>,
     links: Arc<Links>,
+    guard: Guard,
     leaving: CancellationToken,
 }
 
@@ -80,7 +84,7 @@ impl Parts {
             buffers,
             drain_limit: config.drain_limit,
         });
-        Self { config, id, registry, links, leaving }
+        Self { config, id, registry, links, guard: Guard::new(metrics), leaving }
     }
 
     /// Starts to serve. With `launch`, the gateway can be replaced by another process. `metrics` is the socket of its metrics page, which
@@ -92,7 +96,7 @@ impl Parts {
         launch: Option<Launch>,
         metrics: Option<&TcpListener>,
     ) -> anyhow::Result<Gateway> {
-        let Self { config, id, registry, links: shared, leaving } = self;
+        let Self { config, id, registry, links: shared, guard, leaving } = self;
         let (gone, committed) = (CancellationToken::new(), CancellationToken::new());
         let (outcome, replaced) = watch::channel(None);
         let (links, servers) = (TaskTracker::new(), TaskTracker::new());
@@ -127,19 +131,30 @@ impl Parts {
             registry.await_returning();
         }
         let link_path = listener.path().to_owned();
+        let mut at_socket = guard.clone();
         if let Some(mds) = registry.engines().metadata_leader() {
+            at_socket = guard.relaying(Relay::new(&mds, |_| true));
+            let sessions = Arc::clone(&registry);
+            let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());
+            let follows =
+                hosts::follow(Arc::clone(&mds), hosts::Process { name: "gateway", listen: None, cluster });
+            servers.spawn(gone.clone().run_until_cancelled_owned(follows));
             let reports =
                 activity::report(id.clone(), mds, Arc::clone(&registry), Arc::clone(&shared.metrics));
             servers.spawn(gone.clone().run_until_cancelled_owned(reports));
         }
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
         let admin_address = admin.as_ref().map(Admin::address);
-        let server = Service::new(id.clone(), Arc::clone(&registry), hand_over).guarded();
+        let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), hand_over));
         if let Some(listener) = listening::for_people(&config.admin_socket) {
-            servers.spawn(serve_people(listener, server.clone(), [gone.clone(), committed.clone()]));
+            servers.spawn(serve_people(
+                listener,
+                service.guarded(&at_socket),
+                [gone.clone(), committed.clone()],
+            ));
         }
         if let Some(admin) = admin {
-            servers.spawn(admin.serve(server, [gone.clone(), committed]));
+            servers.spawn(admin.serve(service.guarded(&guard), [gone.clone(), committed]));
         }
         if let Some(watched) = Watchdog::of_environment() {
             servers.spawn(watchdog::feed(watched, Arc::clone(&registry), gone.clone()));

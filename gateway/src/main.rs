@@ -7,6 +7,7 @@ use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
 use spline_process::flags::exit_code;
 use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_trust::{HostDir, Trust};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -73,6 +74,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         flags.apply(config);
         path::expand_socket("link_socket", &mut config.link_socket)?;
         path::expand_socket_or_none("admin_socket", &mut config.admin_socket)?;
+        path::expand("trust_dir", &mut config.trust_dir)?;
+        config.mds = HostDir::new(&config.trust_dir).servers_or(std::mem::take(&mut config.mds));
         config.file_roots.iter_mut().try_for_each(|root| path::expand("file_roots", root))
     };
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
@@ -84,6 +87,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let stop = signals::Stop::install().context("can not install signal handlers")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut registry = prometheus_client::registry::Registry::default();
+    let trust = Trust::open(config.trust())?;
+    trust.register(&mut registry);
+    spline_trust::install(trust);
     let (gateway, page) = runtime.block_on(async {
         match predecessor {
             Some(predecessor) => Gateway::take_over(config, launch, predecessor, &mut registry).await,

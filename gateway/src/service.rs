@@ -1,7 +1,7 @@
 //! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes or takes over a volume, and runs a planned upgrade.
 //!
 //! Called by operators through `spline`. The only module that uses generated types. It listens on a TCP address, and on a unix socket for
-//! users of this host. [`spline_rpc::guard`] decides which caller may do what.
+//! users of this host. [`spline_rpc::guard`] decides which caller may do what. The socket also passes calls on to the metadata servers.
 
 pub(crate) mod activity;
 
@@ -10,10 +10,12 @@ use crate::registry::Registry;
 use crate::session::Session;
 use crate::upgrade::{HandOver, UpgradeError, Upgraded};
 use anyhow::Context;
-use spline_rpc::caller::{Callers, unix};
+use spline_rpc::caller::{Who, unix};
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_server::{Gateway as GatewayService, GatewayServer};
-use spline_rpc::guard::Guarded;
+use spline_rpc::guard::{Guard, Guarded};
+use spline_rpc::server::{self, Connection};
+use spline_trust::Gate;
 use spline_types::VolumeName;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -24,14 +26,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio_stream::Stream;
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 /// Longest time for one call. A close waits for links to drain, and the parts of an upgrade have limits of their own.
 const CALL_LIMIT: Duration = Duration::from_mins(20);
@@ -68,8 +67,9 @@ impl Admin {
 
     /// Accepts calls until either token is cancelled. Calls received by then are still answered.
     pub(crate) async fn serve(self, server: Server, over: [CancellationToken; 2]) {
-        serve(tokio::net::TcpListener::from_std(self.listener).map(TcpListenerStream::new), server, over)
-            .await;
+        let listener = tokio::net::TcpListener::from_std(self.listener);
+        let gate = listener.map(|listener| Gate::new(listener, spline_trust::current()));
+        serve(gate.map(server::incoming), server, over).await;
     }
 }
 
@@ -89,13 +89,11 @@ pub(crate) async fn take_from_parent(path: &Path) {
     }
 }
 
-async fn serve<S>(
-    incoming: io::Result<impl Stream<Item = io::Result<S>>>,
+async fn serve(
+    incoming: io::Result<impl Stream<Item = Connection>>,
     server: Server,
     over: [CancellationToken; 2],
-) where
-    S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-{
+) {
     let incoming = match incoming {
         Ok(incoming) => incoming,
         Err(error) => return error!(%error, "administration service can not start"),
@@ -107,10 +105,8 @@ async fn serve<S>(
             () = other.cancelled() => {}
         }
     };
-    let served = tonic::transport::Server::builder()
-        .timeout(CALL_LIMIT)
-        .add_service(server)
-        .serve_with_incoming_shutdown(incoming, over);
+    let served =
+        server::serve(tonic::transport::Server::builder().timeout(CALL_LIMIT), server, incoming, over);
     if let Err(error) = served.await {
         error!(%error, "administration service has ended");
     }
@@ -133,8 +129,8 @@ impl Service {
         Self { id, registry, since: SystemTime::now(), hand_over }
     }
 
-    pub(crate) fn guarded(self) -> Server {
-        Guarded::new(GatewayServer::new(self), &Arc::new(Callers::new()))
+    pub(crate) fn guarded(self: &Arc<Self>, guard: &Guard) -> Server {
+        Guarded::new(GatewayServer::from_arc(Arc::clone(self)), guard)
     }
 }
 
@@ -169,8 +165,11 @@ impl GatewayService for Service {
         &self,
         request: Request<pb::CloseVolumeRequest>,
     ) -> Result<Response<pb::CloseVolumeReply>, Status> {
+        let by = Who::of(&request);
         let name: VolumeName = request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
-        if self.registry.close_volume(&name).await {
+        let done = self.registry.close_volume(&name).await;
+        info!(%by, volume = %name, done, "asked to close a volume");
+        if done {
             return Ok(Response::new(pb::CloseVolumeReply {}));
         }
         Err(Status::not_found(format!("volume is not open here: volume={name} gateway={}", self.id)))
@@ -180,11 +179,17 @@ impl GatewayService for Service {
         &self,
         request: Request<pb::TakeOverRequest>,
     ) -> Result<Response<pb::TakeOverReply>, Status> {
+        let by = Who::of(&request);
         let pb::TakeOverRequest { volume, force } = request.into_inner();
         let name: VolumeName = volume.parse().map_err(Status::invalid_argument)?;
         let registry = Arc::clone(&self.registry);
         // Runs as a task of its own, because the caller may disconnect in the middle.
-        let taken = tokio::spawn(async move { registry.take_over(&name, force).await }).await;
+        let taken = tokio::spawn(async move {
+            let taken = registry.take_over(&name, force).await;
+            info!(%by, volume = %name, force, done = taken.is_ok(), "asked to take a volume over");
+            taken
+        })
+        .await;
         match taken.map_err(|error| Status::internal(format!("takeover has ended: error={error}")))? {
             Ok(taken) => {
                 Ok(Response::new(pb::TakeOverReply { taken: taken.is_new, epoch: taken.epoch.get() }))
@@ -205,7 +210,9 @@ impl GatewayService for Service {
                 "this gateway is part of another process, which can not be upgraded; restart that process",
             ));
         };
-        let binary = request.into_inner().binary;
+        let (by, binary) = (Who::of(&request), request.into_inner().binary);
+        // The upgrade logs its outcome itself.
+        info!(%by, binary, "asked to upgrade");
         let binary = (!binary.is_empty()).then(|| PathBuf::from(binary));
         // Runs as a task of its own, because the caller may disconnect in the middle.
         let upgraded = tokio::spawn(async move { hand_over.run(binary).await });

@@ -129,7 +129,8 @@ impl Mds {
             );
         }
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
-        let router = Service::new(Arc::clone(&terms), Arc::clone(&members)).router(&id);
+        let guard = listener::guard(address, group.clone(), registry);
+        let router = Service::new(Arc::clone(&terms), Arc::clone(&members)).router(&id, guard);
         let peers = listener::Peers {
             host: host.clone(),
             identity: identity.on_the_wire(),

@@ -22,15 +22,14 @@ mod workers;
 use crate::members::Members;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::term::{Term, Terms};
-use spline_rpc::caller::Callers;
 use spline_rpc::cluster_id::{ClusterId, Named, Refused};
-use spline_rpc::guard::Guarded;
+use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::leader;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tonic::transport::server::Router;
+use tonic::service::Routes;
 use tonic::{Response, Status};
 
 /// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its sender leads.
@@ -61,7 +60,7 @@ impl Service {
     }
 
     /// The services as a tonic router. `id` is the id of the cluster.
-    pub fn router(self, id: &ClusterId) -> Router {
+    pub fn router(self, id: &ClusterId, callers: Guard) -> Routes {
         let strangers = self.terms.metrics.strangers.clone();
         let terms = Arc::clone(&self.terms);
         let refused: Refused = Arc::new(move |other| {
@@ -93,8 +92,7 @@ impl Service {
             pb::workers_server::WorkersServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
         let cluster =
             pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
-        let callers = Arc::new(Callers::new());
-        tonic::transport::Server::builder()
+        Routes::default()
             .add_service(Named::new(Guarded::new(members, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(activity, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
