@@ -45,6 +45,10 @@ pub struct Config {
     /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
     #[serde(deserialize_with = "address::servers")]
     pub mds: Vec<String>,
+    /// The directory with this host's key and certificate.
+    pub trust_dir: PathBuf,
+    /// Whether connections to servers of this host use TLS too.
+    pub local_tls: bool,
     /// Bytes that chunks may take, such as `2T`; `0`: as much as the filesystem has.
     #[serde(deserialize_with = "size::text")]
     pub capacity: String,
@@ -87,6 +91,8 @@ impl Default for Config {
             advertise: String::new(),
             zone: String::new(),
             mds: vec!["127.0.0.1:6700".into()],
+            trust_dir: spline_trust::DEFAULT_DIR.into(),
+            local_tls: false,
             capacity: "0".into(),
             metrics_listen: String::new(),
             spare_chunks: 8,

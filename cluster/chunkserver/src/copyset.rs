@@ -103,6 +103,8 @@ pub struct Copyset {
     group: Group,
     server: Arc<ServerState>,
     inflight: Semaphore,
+    /// The members and those that are being added, as the metadata server last said.
+    told: ArcSwap<Vec<ReplicaId>>,
     /// Held while an epoch or a seal is logged, so that many reads log it only once.
     fencing: tokio::sync::Mutex<()>,
     /// Replicas that were asked to lead because a block is damaged here. Held while leadership is handed over.
@@ -124,6 +126,7 @@ impl Copyset {
             shared,
             group,
             server,
+            told: ArcSwap::default(),
             inflight: Semaphore::new(INFLIGHT_REQUESTS),
             fencing: tokio::sync::Mutex::new(()),
             asked_for_data: tokio::sync::Mutex::default(),
@@ -139,6 +142,20 @@ impl Copyset {
     /// The replicated state.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
+    }
+
+    /// Notes the members that the metadata server names.
+    pub fn tell_members(&self, members: &[ReplicaId]) {
+        if **self.told.load() != members {
+            self.told.store(Arc::new(members.to_vec()));
+        }
+    }
+
+    /// Whether `peer` has a replica of this copyset. The log knows that without a metadata server. But an empty replica has no log yet,
+    /// and the log of one that lags may not name its leader, so the metadata server's word counts too.
+    pub fn is_shared_with(&self, peer: ChunkserverId) -> bool {
+        self.told.load().iter().any(|member| member.chunkserver() == peer)
+            || self.group.has_member_on(host_of(peer))
     }
 
     /// Returns the leader, if it is known.

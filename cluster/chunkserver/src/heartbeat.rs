@@ -342,6 +342,7 @@ impl Heartbeat {
                 }
             },
         };
+        copyset.tell_members(&assignment.members);
         let first = assignment.members.first() == Some(&replica);
         if assignment.bootstrap && first && copyset.group().status().voters.is_empty() {
             let members: Vec<_> = assignment.members.iter().copied().map(node_of).collect();

@@ -3,7 +3,7 @@
 //! Knows: chunks, copysets, the fence, the wire protocol, the raft adapter's traits, the metadata server's
 //! heartbeat. Must never know: guests, exports, volumes' names, openraft, how the metadata server decides.
 //!
-//! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`copysets`] →
+//! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`rights`] → [`copysets`] →
 //! [`copyset`] (early refusal, proposals, leased reads, [`mend`], [`successor`]) → [`command`] (the logged
 //! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`identity`],
 //! [`takeover`], [`scrub`], [`witness`], [`activity`], [`config`], [`metrics`].
@@ -20,6 +20,7 @@ pub mod identity;
 pub mod mend;
 pub mod metrics;
 pub mod open_files;
+pub mod rights;
 pub mod scrub;
 pub mod service;
 pub mod state_machine;
@@ -45,6 +46,8 @@ use scrub::Scrub;
 use service::Service;
 use spline_raft::wal::WalError;
 use spline_raft::{LogRoom, RaftConfig, RaftError, RaftHost, WalConfig};
+use spline_rpc::hosts;
+use spline_trust::Rate;
 use spline_types::{ChunkserverId, ClusterLevel, Level};
 use spline_wire::{Identity, Party};
 use std::net::SocketAddr;
@@ -118,12 +121,18 @@ impl Chunkserver {
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         tasks.spawn(activity.run(mds.leader(), data.identity.cluster_id.parse().ok(), stop.clone()));
+        let trust = spline_trust::current();
+        trust.register(registry);
+        let follow = hosts::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
         let strangers = Arc::<Strangers>::default();
         let service = Service {
             copysets: Arc::clone(&copysets),
             metrics: Arc::clone(&metrics),
             identity,
             strangers: Arc::clone(&strangers),
+            trust,
+            denial_lines: Rate::per_second(service::DENIAL_LINES).into(),
             stop: stop.clone(),
             tasks: tasks.clone(),
         };
@@ -249,10 +258,16 @@ async fn register(
     if let Some(id) = data.id(election_max_ms)? {
         return Ok(id);
     }
-    let address = address.to_string();
     loop {
         data.is_still_there()?;
-        match mds.register(&address, &config.zone, &data.identity, election_max_ms).await {
+        let registered = async {
+            let registered =
+                mds.register(&address.to_string(), &config.zone, &data.identity, election_max_ms).await?;
+            // Before the id is saved, so that this directory never serves without the cluster's policy.
+            hosts::follow_once(&mds.leader(), &follower(address, &registered.cluster)).await?;
+            Ok(registered)
+        };
+        match registered.await {
             Ok(Registered { id, cluster, level: told }) => {
                 data.is_still_there()?;
                 if told > level.get() {
@@ -271,6 +286,16 @@ async fn register(
             }
         }
         tokio::time::sleep(REGISTER_PAUSE).await;
+    }
+}
+
+/// This server, as it asks for the cluster's policy.
+fn follower(address: SocketAddr, cluster: &str) -> hosts::Process {
+    let cluster = cluster.parse().ok();
+    hosts::Process {
+        name: "chunkserver",
+        listen: Some(address),
+        cluster: Box::new(move || Option::clone(&cluster)),
     }
 }
 

@@ -6,6 +6,7 @@ use spline_chunkserver::{Chunkserver, Config, open_files};
 use spline_process::config::{address, path, size};
 use spline_process::flags::exit_code;
 use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_trust::{HostDir, POLICY_FILE, Settings, Trust};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -73,15 +74,22 @@ fn main() -> ExitCode {
 fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
         flags.apply_to(config);
+        path::expand("trust_dir", &mut config.trust_dir)?;
         path::expand("data_dir", &mut config.data_dir)
     };
     let check = |config: &Config| {
         config.check()?;
         open_files::chunks(config.open_chunks).map(drop)
     };
-    let Some(config) = flags.common.start("chunkserver", overrides, check)? else { return Ok(()) };
+    let Some(mut config) = flags.common.start("chunkserver", overrides, check)? else { return Ok(()) };
     memory::keep_freed();
     let stop = signals::Stop::install()?;
+    config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);
+    spline_trust::install(Trust::open(Settings {
+        dir: Some(config.trust_dir.clone()),
+        policy_file: Some(config.data_dir.join(POLICY_FILE)),
+        local_tls: config.local_tls,
+    })?);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut registry = Registry::default();
     let scrapers = config.metrics_listen()?.map(metrics::listen).transpose()?;

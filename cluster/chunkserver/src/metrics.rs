@@ -2,6 +2,7 @@
 //!
 //! Updated by every module that has something to count. Must not know: where metrics are served.
 
+use crate::rights::Denial;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -40,6 +41,8 @@ impl EncodeLabelValue for Text {
 pub struct Metrics {
     requests: Family<RequestLabels, Counter>,
     request_seconds: Family<OpLabels, Histogram, fn() -> Histogram>,
+    frames: Family<[(&'static str, &'static str); 1], Counter>,
+    denied: Family<[(&'static str, &'static str); 1], Counter>,
     /// Bytes carried by requests and answers.
     pub request_bytes: Counter,
     /// Time to apply one batch of log entries.
@@ -90,6 +93,8 @@ impl Metrics {
         let metrics = Self {
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
+            frames: Family::default(),
+            denied: Family::default(),
             request_bytes: Counter::default(),
             apply_seconds: latency_histogram(),
             checkpoint_seconds: latency_histogram(),
@@ -148,8 +153,29 @@ impl Metrics {
             "connections refused because they were for another server",
             m.strangers.clone(),
         );
+        registry.register(
+            "received_frames",
+            "chunk requests and raft messages by transport",
+            m.frames.clone(),
+        );
+        registry.register("denied_requests", "requests that their sender may not make", m.denied.clone());
+        // Each series starts at 0, so that its first event shows as an increase.
+        let _ = (
+            [true, false].map(|is_tls| m.frames(is_tls)),
+            [Denial::WrongRole, Denial::ForeignGroup].map(|why| m.denied(why)),
+        );
         registry.register("cluster_level", "the cluster's level", m.level.clone());
         metrics
+    }
+
+    /// The counter of the frames that arrive with TLS, or without.
+    pub fn frames(&self, is_tls: bool) -> Counter {
+        self.frames.get_or_create(&[("transport", if is_tls { "tls" } else { "plain" })]).clone()
+    }
+
+    /// The counter of the requests that are refused for this reason.
+    pub fn denied(&self, why: Denial) -> Counter {
+        self.denied.get_or_create(&[("reason", why.label())]).clone()
     }
 
     /// Counts an answered request.

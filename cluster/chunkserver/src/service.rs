@@ -7,18 +7,20 @@
 use crate::copyset::Outcome;
 use crate::copysets::Copysets;
 use crate::metrics::Metrics;
+use crate::rights::{Denial, ROLES, Rights};
 use crate::store::threads::will_wait;
 use crate::strangers::Strangers;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_process::shortage::Shortage;
-use spline_types::{ChunkOp, Fault, Invalid, Unavailable};
+use spline_trust::{Peer, Rate, Stream, Trust};
+use spline_types::{ChunkOp, CopysetId, Fault, Invalid, Unavailable};
 use spline_wire::chunk::{Reply, decode_request, encode_extents};
-use spline_wire::{Frame, FrameSender, Identity, Kind, WireError};
+use spline_wire::{Door, Frame, FrameSender, Identity, Kind, WireError};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -34,6 +36,9 @@ const GREETING: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, most likely because the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Lines a second in the log about refused requests. A replica that was removed asks for votes several times a second.
+pub const DENIAL_LINES: u32 = 1;
+
 /// What a connection needs.
 pub struct Service {
     /// The replicas.
@@ -44,6 +49,10 @@ pub struct Service {
     pub identity: Identity,
     /// Connections that were refused.
     pub strangers: Arc<Strangers>,
+    /// Says who is at the other end.
+    pub trust: Trust,
+    /// Limits the log of refused requests.
+    pub denial_lines: Mutex<Rate>,
     /// Ends the service.
     pub stop: CancellationToken,
     /// Tasks of connections. Each carries out its own requests, because a task for each would wake other threads.
@@ -53,16 +62,18 @@ pub struct Service {
 impl Service {
     /// Accepts connections until `stop`.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
+        let mut door = Door::new(listener, self.trust.clone(), ROLES);
         let room = Arc::new(Semaphore::new(CONNECTIONS));
         loop {
             let accept = async {
                 let place = Arc::clone(&room).acquire_owned().await;
-                (listener.accept().await, place)
+                (door.accept().await, place)
             };
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 (accepted, place) = accept => match accepted {
-                    Ok((stream, peer)) => {
+                    Ok(stream) => {
+                        let peer = stream.peer().address;
                         let service = Arc::clone(&self);
                         self.tasks.spawn(async move {
                             let _place = place;
@@ -95,9 +106,27 @@ impl Service {
         }
     }
 
-    async fn serve(self: &Arc<Self>, stream: TcpStream) -> Result<(), WireError> {
+    /// Whether a request passed its check. Counts and logs a refusal.
+    fn passes(&self, check: Result<(), Denial>, peer: &Peer, copyset: CopysetId) -> bool {
+        let Err(why) = check else { return true };
+        self.metrics.denied(why).inc();
+        if self.denial_lines.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now()) {
+            tracing::warn!(%peer, address = %peer.address, %copyset, %why, "request refused");
+        }
+        false
+    }
+
+    async fn serve(self: &Arc<Self>, stream: Stream) -> Result<(), WireError> {
         let level = self.copysets.disk().level.get();
-        let (sender, mut receiver) = spline_wire::accept(stream, &self.identity, level, GREETING).await?;
+        let (peer, frames) = (stream.peer().clone(), self.metrics.frames(stream.is_tls()));
+        let mut is_denied = false;
+        let judge = |from: &Identity| Rights::of(&self.trust, &peer, from).inspect_err(|_| is_denied = true);
+        let (sender, mut receiver, rights) =
+            match spline_wire::accept_if(stream, &self.identity, level, GREETING, judge).await {
+                // The trust has counted and logged it. A new chunkserver is refused for a moment, which is no matter for the status.
+                Err(_) if is_denied => return Ok(()),
+                accepted => accepted?,
+            };
         let mut running = FuturesUnordered::new();
         let mut stopped = std::pin::pin!(self.stop.cancelled());
         let ended = loop {
@@ -108,9 +137,16 @@ impl Service {
                 frame = receiver.next(), if running.len() < REQUESTS => frame,
             };
             let Ok(Some(frame)) = frame else { break frame.map(drop) };
+            if let Err(reason) = rights.hold(&self.trust, &peer) {
+                break Err(WireError::NotForUs { reason });
+            }
+            frames.inc();
             match frame.kind {
-                Kind::ChunkRequest => running.push(self.chunk_request(frame, &sender)),
-                Kind::RaftRequest => self.copysets.host().handle(frame, &sender).await,
+                Kind::ChunkRequest => running.push(self.chunk_request(frame, &sender, &peer, rights)),
+                Kind::RaftRequest => self.copysets.host().handle_if(frame, &sender, |group| {
+                    let copyset = CopysetId::new(group.0);
+                    self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
+                }),
                 Kind::ChunkReply
                 | Kind::RaftReply
                 | Kind::Ping
@@ -127,16 +163,16 @@ impl Service {
         ended
     }
 
-    async fn chunk_request(&self, frame: Frame, sender: &FrameSender) {
+    async fn chunk_request(&self, frame: Frame, sender: &FrameSender, peer: &Peer, rights: Rights) {
         let request = frame.request;
-        let (reply, payload) = self.answer(frame).await;
+        let (reply, payload) = self.answer(frame, peer, rights).await;
         self.metrics.request_bytes.inc_by(payload.iter().map(Bytes::len).sum::<usize>() as u64);
         let frame = Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload };
         // A peer that has disconnected needs no answer.
         let _ = sender.send(frame).await;
     }
 
-    async fn answer(&self, frame: Frame) -> (Reply, Vec<Bytes>) {
+    async fn answer(&self, frame: Frame, peer: &Peer, rights: Rights) -> (Reply, Vec<Bytes>) {
         let start = Instant::now();
         let command = match decode_request(&frame.meta) {
             Ok(command) => command,
@@ -145,6 +181,10 @@ impl Service {
                 return (Reply::failed(Fault::Invalid(Invalid::Flags)), Vec::new());
             }
         };
+        if !self.passes(rights.may_ask(&self.copysets, &command), peer, command.copyset) {
+            // As if there were no replica here: every build then asks elsewhere, and fails no guest.
+            return (Reply::failed(Fault::Unavailable(Unavailable::NotLeader)), Vec::new());
+        }
         let copyset = self.copysets.get(command.copyset);
         let result = match &copyset {
             Some(copyset) => {

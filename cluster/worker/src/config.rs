@@ -10,6 +10,7 @@ use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 
 /// Most tasks at once. Each has some dozen MiB under way.
 const TASKS_MAX: u32 = 64;
@@ -34,6 +35,10 @@ pub struct Config {
     /// Address at which `/metrics` is served.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
+    /// The directory with this host's key and certificate.
+    pub trust_dir: PathBuf,
+    /// Whether connections to servers of this host use TLS too.
+    pub local_tls: bool,
     /// Tasks that run at once. With 0 the worker only serves reads and answers questions.
     pub tasks: u32,
     /// Bytes per second that all backups and flattens of this worker copy together; 0: no limit.
@@ -54,6 +59,8 @@ impl Default for Config {
             listen: (Ipv4Addr::LOCALHOST, 6720).into(),
             advertise: None,
             metrics_listen: None,
+            trust_dir: spline_trust::DEFAULT_DIR.into(),
+            local_tls: false,
             tasks: 4,
             task_rate: ByteSize(200 << 20),
             cache: ByteSize(256 << 20),

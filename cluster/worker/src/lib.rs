@@ -58,8 +58,10 @@ impl Worker {
         let address = socket.local_addr()?;
         let client =
             ClusterClient::new(ClientConfig { mds: config.mds, ..ClientConfig::default() }, registry);
+        let advertised = config.advertise.unwrap_or(address);
+        spline_trust::current().register(registry);
         let shared = Arc::new(Shared {
-            mds: service::Mds::new(&client.metadata_leader(), config.advertise.unwrap_or(address)),
+            mds: service::Mds::new(&client.metadata_leader(), advertised),
             client,
             stores: stores::Stores::new(config.keys, registry),
             layers: layers::Layers::new(config.cache),
@@ -68,7 +70,11 @@ impl Worker {
         });
         let stop = CancellationToken::new();
         let mut serving = JoinSet::new();
-        serving.spawn(listener::run(Arc::clone(&shared), socket));
+        serving.spawn(service::under_policy(
+            Arc::clone(&shared),
+            advertised,
+            listener::run(Arc::clone(&shared), socket),
+        ));
         serving.spawn(layers::forget_ended(Arc::clone(&shared)));
         let working = JoinSet::from_iter([service::run(shared, config.tasks, stop.clone())]);
         Ok(Self { address, stop, working, serving })

@@ -5,12 +5,13 @@
 use crate::Shared;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use spline_trust::{Role, Stream};
 use spline_types::{Fault, Invalid, Level};
 use spline_wire::chunk::{Reply, decode_request};
-use spline_wire::{Frame, FrameSender, Identity, Kind, WireError};
+use spline_wire::{Door, Frame, FrameSender, Identity, Kind, WireError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 /// Most connections at once: enough for the gateways of a large cluster.
@@ -24,14 +25,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
+    let mut door = Door::new(listener, spline_trust::current(), &[Role::Gateway]);
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             Some(_) = connections.join_next() => continue,
-            accepted = listener.accept(), if connections.len() < CONNECTIONS => accepted,
+            accepted = door.accept(), if connections.len() < CONNECTIONS => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => {
+            Ok(stream) => {
+                let peer = stream.peer().address;
                 let shared = Arc::clone(&shared);
                 connections.spawn(async move {
                     match serve(&shared, stream).await {
@@ -51,7 +54,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-async fn serve(shared: &Shared, stream: TcpStream) -> Result<(), WireError> {
+async fn serve(shared: &Shared, stream: Stream) -> Result<(), WireError> {
     // The ids of layers mean something else in each cluster, so nobody is let in before this one is known. Within it any worker will do.
     let Some(cluster) = shared.mds.cluster() else { return Ok(()) };
     let identity = Identity { cluster: cluster.to_string(), ..Identity::default() };

@@ -3,8 +3,10 @@
 use clap::Parser;
 use prometheus_client::registry::Registry;
 use spline_process::config::address::{self, Listen};
+use spline_process::config::path;
 use spline_process::flags::exit_code;
 use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_trust::{HostDir, Settings, Trust};
 use spline_types::ByteSize;
 use spline_worker::{Config, Worker};
 use std::net::SocketAddr;
@@ -48,11 +50,17 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.task_rate = flags.task_rate.unwrap_or(config.task_rate);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);
-        Ok(())
+        path::expand("trust_dir", &mut config.trust_dir)
     };
-    let Some(config) = flags.common.start("worker", overrides, Config::check)? else { return Ok(()) };
+    let Some(mut config) = flags.common.start("worker", overrides, Config::check)? else { return Ok(()) };
     memory::keep_freed();
     let stop = signals::Stop::install()?;
+    config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);
+    spline_trust::install(Trust::open(Settings {
+        dir: Some(config.trust_dir.clone()),
+        policy_file: None,
+        local_tls: config.local_tls,
+    })?);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut registry = Registry::default();
     let scrapers = config.metrics_listen.map(metrics::listen).transpose()?;

@@ -12,8 +12,10 @@ pub(crate) use mds::Mds;
 
 use crate::Shared;
 use attempt::Attempt;
+use spline_rpc::hosts;
 use spline_rpc::mds as pb;
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +41,22 @@ pub(crate) async fn run(shared: Arc<Shared>, tasks: u32, stop: CancellationToken
     if !matches!(tokio::time::timeout(LEAVE_LIMIT, leave).await, Ok(Ok(_))) {
         tracing::info!("the metadata server was not told of the stop, it will notice it");
     }
+}
+
+/// Follows the cluster's policy, and runs `listener` once there is one: a worker has no file from which it would know whom to refuse.
+pub(crate) async fn under_policy(
+    shared: Arc<Shared>,
+    address: SocketAddr,
+    listener: impl Future<Output = ()>,
+) {
+    let leader = shared.client.metadata_leader();
+    let cluster = Box::new(move || shared.mds.cluster().cloned());
+    let process = hosts::Process { name: "worker", listen: Some(address), cluster };
+    // The calls for work fail too then, and the log says why.
+    while hosts::follow_once(&leader, &process).await.is_err() {
+        tokio::time::sleep(mds::PAUSE).await;
+    }
+    tokio::join!(hosts::follow(leader, process), listener);
 }
 
 async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
