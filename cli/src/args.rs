@@ -16,7 +16,7 @@ pub(crate) const GATEWAY_SOCKET: &str = "/run/spline/gateway.sock";
 /// Default addresses of a gateway's administration service, tried in this order.
 pub(crate) const GATEWAY_ADMIN: [&str; 2] = ["/run/spline/admin.sock", "127.0.0.1:6710"];
 /// Default addresses of a metadata server, tried in this order.
-const MDS: [&str; 2] = ["/run/spline/mds.sock", "127.0.0.1:6700"];
+pub(crate) const MDS: [&str; 2] = ["/run/spline/mds.sock", "127.0.0.1:6700"];
 /// Default directory of status files.
 pub(crate) const RUNTIME_DIR: &str = "/run/spline";
 /// Help of `--migrate`.
@@ -42,7 +42,7 @@ pub struct Cli {
 /// Flags of every command.
 #[derive(Args, Clone, Debug)]
 pub struct Global {
-    /// Addresses of the metadata servers, separated by commas: HOST:PORT, or the path of a unix socket
+    /// Addresses of the metadata servers, separated by commas: HOST:PORT, or the path of a unix socket. A host that has joined knows them
     #[arg(
         long,
         global = true,
@@ -52,6 +52,9 @@ pub struct Global {
         value_name = "HOST:PORT"
     )]
     pub mds: Vec<String>,
+    /// Directory of this host's key and certificate
+    #[arg(long, global = true, env = "SPLINE_TRUST_DIR", default_value = "/var/lib/spline/trust", value_name = "DIR", value_parser = path::parser())]
+    pub trust_dir: PathBuf,
     /// Print JSON for programs instead of text for people
     #[arg(long, global = true)]
     pub json: bool,
@@ -96,6 +99,17 @@ pub enum Command {
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(Cluster),
+    /// Let hosts join the cluster, list and remove them, renew their keys
+    #[command(subcommand, after_help = "Example:\n  spline host add host2 host3")]
+    Host(crate::host::HostCommand),
+    /// Make this host a part of a cluster, with a token from `spline host add`. Needs root
+    #[command(
+        after_help = "Examples:\n  spline join 10.0.0.1:6700 spl1-…\n  spline join 10.0.0.1:6700 - < token        other users do not see the token"
+    )]
+    Join(crate::join::Join),
+    /// Show and replace the authority that signs the certificates of hosts
+    #[command(subcommand, after_help = "Example:\n  spline authority show")]
+    Authority(crate::authority::AuthorityCommand),
     /// Show and remove metadata servers, back up the metadata
     #[command(subcommand, after_help = "Example:\n  spline mds status")]
     Mds(Mds),
@@ -427,6 +441,9 @@ pub enum Cluster {
     /// Commands on disks.
     #[command(flatten)]
     Disks(crate::cluster::disks::Command),
+    /// Commands that close and open the cluster.
+    #[command(flatten)]
+    Access(crate::cluster::access::Command),
     /// Check all disks: read every block, compare the replicas, and mend what is damaged. The chunkservers also do that all the time, slowly
     #[command(
         after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was mended\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
@@ -584,6 +601,10 @@ mod tests {
             "spline volume create disk0 1G --block-size 1024",
             "spline volume create disk0 1G --limit 500",
             "spline volume set disk0",
+            "spline host add",
+            "spline host add a --role root",
+            "spline host renew",
+            "spline cluster open --for 0",
             "spline volume set disk0 iops=0",
             "spline volume set file:/srv/a iops=500",
             "spline nbd export disk0 --socket /a --tcp 127.0.0.1:1",

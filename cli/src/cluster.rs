@@ -2,6 +2,7 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
+pub mod access;
 pub mod disks;
 pub mod scrub;
 pub mod settings;
@@ -27,6 +28,7 @@ pub async fn run(command: args::Cluster, mds: &[String], output: Output) -> anyh
     match command {
         args::Cluster::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         args::Cluster::Disks(command) => disks::run(command, mds, output).await,
+        args::Cluster::Access(command) => access::run(command, mds, output).await,
         args::Cluster::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
         args::Cluster::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
         args::Cluster::Upgrade { force } => upgrade(force, mds, output).await,

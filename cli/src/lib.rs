@@ -4,11 +4,12 @@
 //! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
 //! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
-//! [`volume_backup`], [`schedule`], [`task`], [`libvirt`],
+//! [`volume_backup`], [`schedule`], [`task`], [`libvirt`], [`host`], [`join`], [`authority`],
 //! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
 //! [`shell`] → [`progress`], [`output`], [`exit`].
 
 pub mod args;
+pub mod authority;
 pub mod backup;
 pub mod clone;
 pub mod cluster;
@@ -18,6 +19,8 @@ pub mod device;
 pub mod exit;
 pub mod export;
 pub mod gateway;
+pub mod host;
+pub mod join;
 pub mod libvirt;
 pub mod limits;
 pub mod mds;
@@ -27,6 +30,7 @@ pub mod nbd_client;
 pub mod nebd;
 pub mod output;
 pub mod progress;
+mod reach;
 pub mod schedule;
 pub mod service;
 pub mod shell;
@@ -73,9 +77,12 @@ pub fn main() -> ExitCode {
 
 /// Whether a command has the statuses of [`exit`].
 fn tells_why(command: &args::Command) -> bool {
-    use args::Command::{Cluster, Dev, Mds, Top, Volume};
+    use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Top, Volume};
     matches!(command, Volume(args::Volume::Transfer(_)))
-        || !matches!(command, Volume(_) | Cluster(_) | Mds(_) | Top(_) | Dev(_))
+        || !matches!(
+            command,
+            Volume(_) | Cluster(_) | Mds(_) | Host(_) | Join(_) | Authority(_) | Top(_) | Dev(_)
+        )
 }
 
 /// Reports wrong usage, or prints the help that was asked for.
@@ -89,17 +96,21 @@ fn refuse(error: &clap::Error, json: bool) -> ExitCode {
 }
 
 fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
+    let mds = || reach::prepare(&cli.global);
     match cli.command {
-        args::Command::Volume(command) => block_on(volume::run(command, &cli.global.mds, output)),
-        args::Command::Snapshot(command) => block_on(snapshot::run(command, &cli.global.mds, output)),
-        args::Command::Clones(command) => block_on(clone::run(command, &cli.global.mds, output)),
-        args::Command::Flatten(wanted) => block_on(task::flatten(wanted, &cli.global.mds, output)),
-        args::Command::Backup(command) => block_on(volume_backup::run(command, &cli.global.mds, output)),
-        args::Command::Task(command) => block_on(task::run(command, &cli.global.mds, output)),
-        args::Command::Cluster(command) => block_on(cluster::run(command, &cli.global.mds, output)),
-        args::Command::Mds(command) => block_on(members::run(command, &cli.global.mds, output)),
+        args::Command::Host(command) => block_on(host::run(command, &mds()?, output)),
+        args::Command::Join(wanted) => block_on(join::run(wanted, &cli.global.trust_dir, output)),
+        args::Command::Authority(command) => block_on(authority::run(command, &mds()?, output)),
+        args::Command::Volume(command) => block_on(volume::run(command, &mds()?, output)),
+        args::Command::Snapshot(command) => block_on(snapshot::run(command, &mds()?, output)),
+        args::Command::Clones(command) => block_on(clone::run(command, &mds()?, output)),
+        args::Command::Flatten(wanted) => block_on(task::flatten(wanted, &mds()?, output)),
+        args::Command::Backup(command) => block_on(volume_backup::run(command, &mds()?, output)),
+        args::Command::Task(command) => block_on(task::run(command, &mds()?, output)),
+        args::Command::Cluster(command) => block_on(cluster::run(command, &mds()?, output)),
+        args::Command::Mds(command) => block_on(members::run(command, &mds()?, output)),
         args::Command::Gateway(command) => block_on(gateway::run(command, output)),
-        args::Command::Top(wanted) => block_on(top::run(wanted, &cli.global.mds, output)),
+        args::Command::Top(wanted) => block_on(top::run(wanted, &mds()?, output)),
         args::Command::Nbd(command) => nbd::run(command, output),
         args::Command::Vhost(command) => vhost::run(command, output),
         args::Command::Export(command) => export::command::run(command, output),

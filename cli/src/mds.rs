@@ -5,6 +5,8 @@
 pub mod activity;
 pub(crate) mod backups;
 pub mod disks;
+pub(crate) mod hosts;
+pub(crate) mod join;
 pub mod members;
 pub mod recovery;
 pub mod snapshots;
@@ -47,7 +49,7 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
 const PAGE_VOLUMES: u32 = 1000;
 /// Environment variable with the gateway's address, the same as for `spline gateway`.
-const ADMIN_VARIABLE: &str = "SPLINE_GATEWAY_ADMIN";
+pub(crate) const ADMIN_VARIABLE: &str = "SPLINE_GATEWAY_ADMIN";
 /// Its value if no gateway should be asked.
 const NO_GATEWAY: &str = "none";
 
@@ -260,8 +262,13 @@ impl MdsClient {
     /// # Errors
     /// If none answers; the message says which were tried.
     pub async fn connect(addresses: &[String]) -> anyhow::Result<Self> {
-        let (_, address) = SERVICE.connect_to_one(addresses, None).await?;
-        let addresses: Vec<_> = addresses.iter().skip_while(|other| **other != address).cloned().collect();
+        let address = SERVICE.find(addresses).await?;
+        let mut addresses: Vec<_> =
+            addresses.iter().skip_while(|other| **other != address).cloned().collect();
+        // The gateway finds the leader by itself, so it is used alone or not at all.
+        if let Some(relay) = crate::reach::relay() {
+            addresses.retain(|other| (*other == relay) == (address == relay));
+        }
         Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, home: None })
     }
 
@@ -566,7 +573,8 @@ impl MdsClient {
 }
 
 fn leader_at(addresses: &[String]) -> Leader {
-    Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE)
+    let user = spline_rpc::caller::name_or_number(rustix::process::geteuid().as_raw());
+    Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(user)
 }
 
 /// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume yet, does not know it.

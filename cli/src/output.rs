@@ -108,6 +108,17 @@ pub fn ago(ms: u64) -> String {
     }
 }
 
+/// Items separated by commas, or a dash.
+pub fn list(items: &[impl ToString]) -> String {
+    let all: Vec<_> = items.iter().map(ToString::to_string).collect();
+    if all.is_empty() { "-".to_owned() } else { all.join(",") }
+}
+
+/// Formats milliseconds since 1970 as `2026-03-01T14:02:07Z`.
+pub fn utc(unix_ms: u64) -> String {
+    format!("{:?}", chrono::DateTime::from_timestamp((unix_ms / 1000) as i64, 0).unwrap_or_default())
+}
+
 /// The current time, milliseconds since 1970.
 pub fn unix_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -19,6 +19,8 @@ const STEP_LIMIT: Duration = Duration::from_secs(2);
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// Bytes of an answer that are checked: the header of an HTTP/2 frame.
 const HEAD_BYTES: usize = 9;
+/// What a refused connection means.
+pub(crate) const NOBODY_LISTENS: &str = "nobody listens there, check that it runs";
 
 /// The service to connect to, for error messages.
 #[derive(Clone, Copy, Debug)]
@@ -30,47 +32,45 @@ pub struct Service {
 }
 
 impl Service {
-    /// Connects to the first of `addresses` that answers. Also returns that address.
+    /// Connects to the first of `addresses` that answers. Also returns that address. `call_limit` bounds each later call, if given.
     ///
     /// # Errors
-    /// The errors of all addresses. The path of a socket is left out if another address follows, because it is only an optional shortcut.
+    /// As [`find`](Self::find).
     pub async fn connect_to_one(
         self,
         addresses: &[String],
         call_limit: Option<Duration>,
     ) -> anyhow::Result<(Channel, String)> {
-        let mut refused = Vec::new();
-        for (at, address) in addresses.iter().enumerate() {
-            match self.connect(address, call_limit).await {
-                Ok(channel) => return Ok((channel, address.clone())),
-                Err(_) if is_path(address) && at + 1 < addresses.len() => {}
-                Err(error) => refused.push(format!("{error:#}")),
+        let address = self.find(addresses).await?;
+        let scheme = if is_path(&address) { "unix:" } else { "http://" };
+        let what = || self.not_found(&address);
+        let mut endpoint = Endpoint::from_shared(format!("{scheme}{address}"))
+            .with_context(what)?
+            .connect_timeout(STEP_LIMIT);
+        if let Some(limit) = call_limit {
+            endpoint = endpoint.timeout(limit);
+        }
+        Ok((endpoint.connect().await.with_context(what)?, address))
+    }
+
+    /// The first of `addresses` that answers. Each is `host:port`, or the path of a unix socket.
+    ///
+    /// # Errors
+    /// For each address, what is wrong and what to do. Sockets are left out if there is a port, because they are only optional shortcuts.
+    pub async fn find(self, addresses: &[String]) -> anyhow::Result<String> {
+        let (mut refused, has_port) = (Vec::new(), addresses.iter().any(|address| !is_path(address)));
+        for address in addresses {
+            match probe(address).await {
+                Ok(()) => return Ok(address.clone()),
+                Err(_) if is_path(address) && has_port => {}
+                Err(error) => refused.push(format!("{}: {error:#}", self.not_found(address))),
             }
         }
         bail!("{}", refused.join("; "))
     }
 
-    /// Connects to it at `address`: `host:port`, or the path of a unix socket. `call_limit` bounds each later call, if given.
-    ///
-    /// # Errors
-    /// One sentence that says what is wrong and what to do.
-    pub async fn connect(self, address: &str, call_limit: Option<Duration>) -> anyhow::Result<Channel> {
-        let what =
-            || format!("no {} answers, set {} to its host:port: address={address}", self.name, self.flag);
-        let uri = if is_path(address) {
-            greet(UnixStream::connect(address).await.with_context(what)?).await.with_context(what)?;
-            format!("unix:{address}")
-        } else {
-            check(address).with_context(what)?;
-            greet(dial(address).await.with_context(what)?).await.with_context(what)?;
-            format!("http://{address}")
-        };
-        let mut endpoint = Endpoint::from_shared(uri).with_context(what)?;
-        endpoint = endpoint.connect_timeout(STEP_LIMIT);
-        if let Some(limit) = call_limit {
-            endpoint = endpoint.timeout(limit);
-        }
-        endpoint.connect().await.with_context(what)
+    fn not_found(self, address: &str) -> String {
+        format!("no {} answers, set {} to its host:port: address={address}", self.name, self.flag)
     }
 
     /// The error if the service at `address` does not know a call.
@@ -90,7 +90,8 @@ fn is_path(address: &str) -> bool {
 /// Checks the syntax of an address.
 fn check(address: &str) -> anyhow::Result<()> {
     if let Some((scheme, _)) = address.split_once("://") {
-        let secure = if scheme == "https" { ", because there is no TLS" } else { "" };
+        let secure =
+            if scheme == "https" { ", because a host that has joined uses TLS by itself" } else { "" };
         bail!("an address must not begin with {scheme}://{secure}");
     }
     ensure!(!address.contains('/'), "an address has no path");
@@ -100,13 +101,30 @@ fn check(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn dial(address: &str) -> anyhow::Result<TcpStream> {
-    let found = match timeout(STEP_LIMIT, tokio::net::lookup_host(address)).await {
+async fn probe(address: &str) -> anyhow::Result<()> {
+    if is_path(address) {
+        return greet(UnixStream::connect(address).await?).await;
+    }
+    let stream = dial(address).await?;
+    // A host that has joined sends no plain text to others: that would keep the cluster from being closed.
+    match spline_trust::current().host().is_some() && !stream.peer_addr()?.ip().is_loopback() {
+        true => Ok(()),
+        false => greet(stream).await,
+    }
+}
+
+/// Checks and resolves `host:port`.
+pub(crate) async fn resolve(address: &str) -> anyhow::Result<Vec<SocketAddr>> {
+    check(address)?;
+    match timeout(STEP_LIMIT, tokio::net::lookup_host(address)).await {
         Err(_) => bail!("its name is not resolved within {} s", STEP_LIMIT.as_secs()),
-        Ok(found) => found.context("its name is not known here")?,
-    };
+        Ok(found) => Ok(found.context("its name is not known here")?.collect()),
+    }
+}
+
+async fn dial(address: &str) -> anyhow::Result<TcpStream> {
     let mut last = anyhow::anyhow!("its name has no address");
-    for address in found {
+    for address in resolve(address).await? {
         match connect(address).await {
             Ok(stream) => return Ok(stream),
             Err(error) => last = error,
@@ -119,7 +137,7 @@ async fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
     match timeout(STEP_LIMIT, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            bail!("nobody listens there, check that it runs")
+            bail!(NOBODY_LISTENS)
         }
         Ok(Err(error)) => Err(error.into()),
         Err(_) => bail!("no answer within {} s, a firewall may drop the packets", STEP_LIMIT.as_secs()),
@@ -174,7 +192,7 @@ mod tests {
 
     fn refusal(address: &str) -> String {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let outcome = runtime.block_on(SERVICE.connect(address, None));
+        let outcome = runtime.block_on(SERVICE.connect_to_one(&[address.to_owned()], None));
         let said = format!("{:#}", outcome.expect_err("refused"));
         assert!(said.contains(address) && said.contains("--mds") && !said.contains('\n'), "{said}");
         said
@@ -199,7 +217,7 @@ mod tests {
             (":6700", "host is missing"),
             ("127.0.0.1", "port is missing"),
             ("127.0.0.1:http", "invalid"),
-            ("https://127.0.0.1:1", "no TLS"),
+            ("https://127.0.0.1:1", "TLS by itself"),
             ("http://127.0.0.1:1", "must not begin with http://"),
             ("127.0.0.1:6700/volumes", "no path"),
             ("/nowhere/mds.sock", "No such file"),

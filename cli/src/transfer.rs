@@ -100,6 +100,24 @@ enum Format {
 /// # Errors
 /// Those of the cluster and of the file; or that it was interrupted.
 pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> anyhow::Result<()> {
+    let host = spline_trust::current().host();
+    anyhow::ensure!(
+        crate::reach::relay().is_none_or(|relay| mds.addresses() != [relay]),
+        "the gateway passes no data on: {}",
+        if host.is_some() {
+            "name a metadata server that runs in --mds"
+        } else {
+            "use sudo, to connect with this host's key"
+        }
+    );
+    if let Some(host) = host {
+        anyhow::ensure!(
+            host.has(spline_trust::Role::Gateway),
+            "this needs a host with the role gateway, see spline host ls: host={}",
+            host.name
+        );
+        mds.follow_policy().await?;
+    }
     let config = ClientConfig { mds: mds.addresses().to_vec(), ..ClientConfig::default() };
     let cluster = Cluster { mds, data: ClusterClient::new(config, &mut Default::default()) };
     match command {

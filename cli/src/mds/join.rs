@@ -1,0 +1,103 @@
+//! The call of `spline join`. It has connections of its own: the token goes only to a server that has shown the token's authority.
+
+use crate::service;
+use anyhow::{Context, bail, ensure};
+use spline_rpc::fault::cause_of;
+use spline_rpc::leader::{is_passing, servers_in};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::hosts_client::HostsClient;
+use spline_trust::{Certificate, Credentials, HostKey, Token};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use tonic::{Code, Status};
+
+/// Longest time for one server, which gives a caller without a certificate only seconds.
+const SERVER_LIMIT: Duration = Duration::from_secs(5);
+/// How long to repeat the call while servers answer. That covers an election, and 300 hosts that join at once.
+const JOIN_LIMIT: Duration = Duration::from_secs(30);
+/// Pause between two rounds of all servers.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// What a host gets for its token.
+pub(crate) struct Joined {
+    pub(crate) credentials: Credentials,
+    pub(crate) cluster: String,
+    pub(crate) servers: Vec<String>,
+}
+
+/// Has the leader certify `key`. `addresses` are separated by commas.
+pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow::Result<Joined> {
+    let mut given = VecDeque::new();
+    for address in addresses.split(',') {
+        given.extend(
+            service::resolve(address)
+                .await
+                .with_context(|| format!("name a metadata server as host:port: address={address}"))?,
+        );
+    }
+    let request =
+        pb::JoinHostRequest { token: token.to_string(), public_key: key.public().as_bytes().to_vec() };
+    let begun = Instant::now();
+    loop {
+        let (mut left, mut tried, mut may_pass) = (given.clone(), BTreeMap::new(), false);
+        while let Some(address) = left.pop_front() {
+            let why = match tokio::time::timeout(SERVER_LIMIT, ask(address, token, request.clone())).await {
+                Ok(Ok(Ok(answer))) => return joined(answer, address, key),
+                Ok(Ok(Err(status))) if is_passing(&status) || status.code() == Code::ResourceExhausted => {
+                    may_pass = true;
+                    left.extend(
+                        servers_in(status.metadata())
+                            .iter()
+                            .filter_map(|other| other.parse::<SocketAddr>().ok()),
+                    );
+                    cause_of(&status)
+                }
+                Ok(Ok(Err(status))) => bail!(cause_of(&status)),
+                Ok(Err(error)) => format!("{error:#}"),
+                Err(_) => {
+                    format!("no answer within {} s, a firewall may drop the packets", SERVER_LIMIT.as_secs())
+                }
+            };
+            tried.insert(address, format!("{why}: mds={address}"));
+            left.retain(|other| !tried.contains_key(other));
+        }
+        ensure!(
+            may_pass && begun.elapsed() < JOIN_LIMIT,
+            "can not join: {}",
+            Vec::from_iter(tried.into_values()).join("; ")
+        );
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// The outer error says that no server of the token's cluster was reached.
+async fn ask(
+    address: SocketAddr,
+    token: &Token,
+    request: pb::JoinHostRequest,
+) -> anyhow::Result<Result<pb::HostCertificate, Status>> {
+    let stream = match spline_trust::connect_to_join(address, token).await {
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => bail!(service::NOBODY_LISTENS),
+        made => made?,
+    };
+    let mut client = HostsClient::new(spline_rpc::channel::over(stream).await?);
+    Ok(client.join(request).await.map(tonic::Response::into_inner))
+}
+
+fn joined(answer: pb::HostCertificate, from: SocketAddr, key: HostKey) -> anyhow::Result<Joined> {
+    let read = |pem: &Vec<u8>| String::from_utf8_lossy(pem).parse::<Certificate>();
+    let credentials = Credentials::new(
+        key,
+        read(&answer.certificate)?,
+        answer.authorities.iter().map(read).collect::<Result<_, _>>()?,
+    )?;
+    // A server that listens on all addresses may not know the one at which this host reaches it.
+    let is_further = |other: &String| {
+        other.parse::<SocketAddr>().is_ok_and(|other| other != from && !other.ip().is_unspecified())
+    };
+    let servers =
+        std::iter::once(from.to_string()).chain(answer.mds.into_iter().filter(is_further)).collect();
+    Ok(Joined { credentials, cluster: answer.cluster_id, servers })
+}

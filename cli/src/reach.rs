@@ -1,0 +1,83 @@
+//! Chooses the ways to the metadata servers, and gives the process the host's key if its user may read that.
+//!
+//! Called by `main` for the commands that need the cluster. Only reads the host's directory. On a host that has not joined, the
+//! addresses are used as they are given. Must not know any call.
+
+use crate::args::{GATEWAY_ADMIN, Global, MDS, RUNTIME_DIR};
+use crate::mds::ADMIN_VARIABLE;
+use spline_process::environment::variable;
+use spline_trust::{HostDir, Settings, Trust};
+use std::net::ToSocketAddrs;
+use std::path::PathBuf;
+
+/// Returns the addresses, in the order in which to try them.
+pub(crate) fn prepare(global: &Global) -> anyhow::Result<Vec<String>> {
+    let trust = Trust::open(Settings { dir: Some(global.trust_dir.clone()), ..Settings::default() })?;
+    let has_key = trust.host().is_some();
+    spline_trust::install(trust);
+    let socket =
+        PathBuf::from(variable("SPLINE_RUNTIME_DIR").unwrap_or_else(|| RUNTIME_DIR.into())).join("mds.sock");
+    let ways = Ways {
+        socket: std::path::absolute(socket)?.to_string_lossy().into_owned(),
+        relay: relay(),
+        joined: HostDir::new(&global.trust_dir).servers(),
+        has_key,
+    };
+    Ok(ways.in_order(&global.mds))
+}
+
+/// The socket of this host's gateway, which passes calls on.
+pub(crate) fn relay() -> Option<String> {
+    let told = variable(ADMIN_VARIABLE).unwrap_or_else(|| GATEWAY_ADMIN[0].into());
+    told.to_string_lossy().split(',').find(|address| address.starts_with('/')).map(str::to_owned)
+}
+
+struct Ways {
+    /// Of a metadata server on this host.
+    socket: String,
+    relay: Option<String>,
+    /// The servers of the cluster that this host has joined.
+    joined: Vec<String>,
+    has_key: bool,
+}
+
+impl Ways {
+    fn in_order(self, given: &[String]) -> Vec<String> {
+        let is_default = given == MDS;
+        // Whoever names a server of another cluster must not get the answers of this one.
+        if self.joined.is_empty()
+            || (!is_default && (self.has_key || !given.iter().any(|one| self.is_joined(one))))
+        {
+            return given.to_vec();
+        }
+        let (direct, relay) =
+            (if is_default { self.joined } else { given.to_vec() }, Vec::from_iter(self.relay));
+        let socket = vec![self.socket];
+        if self.has_key { [socket, direct, relay] } else { [socket, relay, direct] }.concat()
+    }
+
+    fn is_joined(&self, address: &str) -> bool {
+        address.to_socket_addrs().into_iter().flatten().any(|found| self.joined.contains(&found.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gateway_comes_first_for_users_without_the_key_and_only_for_its_own_cluster() {
+        let (own, other) = ("192.0.2.1:6700", "192.0.2.9:6700");
+        let order = |joined: &[&str], has_key, given: &[&str]| {
+            let owned = |all: &[&str]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
+            Ways { socket: "/m".into(), relay: Some("/g".into()), joined: owned(joined), has_key }
+                .in_order(&owned(given))
+        };
+        assert_eq!(order(&[], false, &MDS), MDS);
+        assert_eq!(order(&[own], true, &MDS), ["/m", own, "/g"]);
+        assert_eq!(order(&[own], false, &MDS), ["/m", "/g", own]);
+        assert_eq!(order(&[own], true, &[own]), [own]);
+        assert_eq!(order(&[own], false, &[own]), ["/m", "/g", own]);
+        assert_eq!(order(&[own], false, &[other]), [other]);
+    }
+}
