@@ -47,6 +47,8 @@ pub enum Command {
     },
     /// Changes the metadata servers or their settings.
     Members(crate::state::members::MemberCommand),
+    /// Changes hosts, authorities or who may speak plain text. Not before version 6.
+    Hosts(Box<crate::state::hosts::HostCommand>),
     /// Changes snapshots or clones. Not before version 6.
     Snapshots(crate::state::snapshots::SnapshotCommand),
     /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not before version 6.
@@ -346,6 +348,7 @@ impl Command {
         match self {
             Self::Found { .. } | Self::FoundAt { .. } => "found",
             Self::Members(_) => "members",
+            Self::Hosts(_) => "hosts",
             Self::Snapshots(command) => command.name(),
             Self::Agenda(command, _) => command.name(),
             Self::RaiseLevel { .. } => "raise_level",

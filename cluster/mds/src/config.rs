@@ -42,6 +42,10 @@ pub struct Config {
     /// Unix socket with the same services, for users of this host. Everybody may read; root and members of the group `spline-admin` may
     /// make changes. Empty: no socket. The server also runs without it if it can not be created.
     pub admin_socket: PathBuf,
+    /// Directory of this host's key and certificate. A server that listens on loopback uses it only if it is not the default.
+    pub trust_dir: PathBuf,
+    /// Speak TLS also to this host.
+    pub local_tls: bool,
     /// Number of copysets. They are created once, when enough chunkservers have registered.
     pub copysets: u32,
     /// Replicas of each copyset, each in a zone of its own.
@@ -77,6 +81,8 @@ impl Default for Config {
             data_dir: PathBuf::from("/var/lib/spline/mds"),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 6700)),
             admin_socket: PathBuf::from("/run/spline/mds.sock"),
+            trust_dir: PathBuf::from(spline_trust::DEFAULT_DIR),
+            local_tls: false,
             advertise: None,
             join: Vec::new(),
             copysets: 100,

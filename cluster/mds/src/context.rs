@@ -1,9 +1,10 @@
 //! State that all operations share: the ledger, the soft state and the configuration.
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger), leases,
-//! topology, transfers, crew, waiters.
+//! topology, transfers, crew, waiters, reports of hosts.
 
 use crate::config::Config;
+use crate::hosts::reports::Reports;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, Revision};
 use crate::metrics::Metrics;
@@ -52,6 +53,7 @@ pub struct Context {
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
     crew: Mutex<Crew>,
+    reports: Mutex<Reports>,
     waiters: Mutex<Waiters>,
     /// Notified of each report.
     reported: Notify,
@@ -78,6 +80,7 @@ impl Context {
             topology,
             reported: Notify::new(),
             crew: Mutex::new(Crew::new(now)),
+            reports: Mutex::new(Reports::new(now)),
             age,
         }
     }
@@ -164,6 +167,11 @@ impl Context {
             self.age.confirm();
         }
         self.reported.notify_waiters();
+    }
+
+    /// Locks what processes have said of their certificates.
+    pub fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks what is known of workers.

@@ -106,6 +106,7 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Snapshot(id) => (6, Some(id.volume), None),
         Key::Errands(id) => (7, Some(id), None),
         Key::Agenda(_) => (8, None, None),
+        Key::Hosts => (9, None, None),
     };
     dump.put_u8(kind);
     if let Key::Agenda(id) = key {
@@ -133,6 +134,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         6 => Key::Snapshot(SnapshotId::new(rest.try_get_u64_le()?, rest.try_get_u64_le()?)),
         7 => Key::Errands(VolumeId::new(rest.try_get_u64_le()?)),
         8 => Key::Agenda(RowId(rest.try_get_u64_le()?)),
+        9 => Key::Hosts,
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

@@ -4,10 +4,11 @@
 //! copysets. Has no side effects: callers pass the time. Must never know: the log, the network, generated types.
 //!
 //! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the phrases of `words`; [`left`] reckons the
-//! time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules.
+//! time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules, `hosts` of security.
 
 pub mod changes;
 mod copysets;
+mod hosts;
 pub mod left;
 mod servers;
 pub mod survey;
@@ -122,7 +123,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 32] = [
+    pub const KINDS: [&'static str; 39] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -155,6 +156,13 @@ impl Warning {
         "schedule_failed",
         "backup_damaged",
         "backup_mismatch",
+        "open",
+        "plain",
+        "copied_key",
+        "moved_disk",
+        "no_certificate",
+        "replacing",
+        "key_missing",
     ];
 }
 

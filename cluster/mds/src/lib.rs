@@ -8,7 +8,7 @@
 //! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
 //! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
 //! [`snapshot`] has the operations on snapshots and clones, [`tasks`] those on tasks, backups and schedules; a schedule has a [`rule`].
-//! [`restore`] and [`recovery`] bring lost metadata back.
+//! [`restore`] and [`recovery`] bring lost metadata back. [`hosts`] has certificates, tokens and the policy.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
@@ -22,6 +22,7 @@ pub mod context;
 mod directory;
 pub mod dump;
 pub mod health;
+pub mod hosts;
 mod json;
 pub mod lease;
 pub mod ledger;
@@ -117,6 +118,13 @@ impl Mds {
             identity.clone(),
             advertised,
         ));
+        let hosts = Arc::new(hosts::Hosts::new(
+            Arc::clone(&terms),
+            Arc::clone(&members),
+            spline_trust::current(),
+            advertised,
+        ));
+        hosts.start().await?;
         let missed = members.greet_all(&mut BTreeMap::new()).await;
         if let Some(other) = missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
             && terms.ledger.peek(|state| {
@@ -130,7 +138,8 @@ impl Mds {
         }
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
         let guard = listener::guard(address, group.clone(), registry);
-        let router = Service::new(Arc::clone(&terms), Arc::clone(&members)).router(&id, guard);
+        let router =
+            Service::new(Arc::clone(&terms), Arc::clone(&members), Arc::clone(&hosts)).router(&id, guard);
         let peers = listener::Peers {
             host: host.clone(),
             identity: identity.on_the_wire(),
@@ -142,6 +151,7 @@ impl Mds {
         tasks.spawn(snapshot::keep_tidy(Arc::clone(&terms)));
         tasks.spawn(tasks::duties::keep(Arc::clone(&terms)));
         tasks.spawn(tick(terms));
+        tasks.spawn(hosts.keep());
         tasks.spawn(Arc::clone(&members).keep_greeting());
         tasks.spawn(Arc::clone(&members).keep_seats());
         tasks.spawn(Arc::clone(&members).keep_watch());

@@ -2,7 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use prometheus_client::registry::Registry;
-use spline_mds::restore::{Source, restore};
+use spline_mds::restore::{Source, restore_with_key};
 use spline_mds::{Config, Mds, Retired};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
@@ -61,6 +61,9 @@ enum Deed {
         /// Take the catalogue that chunkservers keep. They must know this server's address
         #[arg(long, conflicts_with = "copy")]
         from_chunkservers: bool,
+        /// The authority's key from a backup, if it does not lie beside the copy as COPY.key
+        #[arg(long, value_name = "FILE")]
+        key: Option<PathBuf>,
     },
 }
 
@@ -92,19 +95,23 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
         flags.apply_to(config);
         path::expand_socket_or_none("admin_socket", &mut config.admin_socket)?;
+        path::expand("trust_dir", &mut config.trust_dir)?;
         path::expand("data_dir", &mut config.data_dir)
     };
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
-    if let Some(Deed::Restore { copy, .. }) = &flags.deed {
+    spline_trust::install(spline_mds::hosts::own::trust_for(&config)?);
+    if let Some(Deed::Restore { copy, key, .. }) = &flags.deed {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        runtime.block_on(restore(copy.as_deref().map_or(Source::Chunkservers, Source::Path), &config))?;
+        let source = copy.as_deref().map_or(Source::Chunkservers, Source::Path);
+        runtime.block_on(restore_with_key(source, key.as_deref(), &config))?;
         println!("restored to {}; start the server now", config.data_dir.display());
         return Ok(());
     }
     let stop = signals::Stop::install()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut registry = Registry::default();
+    spline_trust::current().register(&mut registry);
     let scrapers = config.metrics_listen.map(metrics::listen).transpose()?;
     let stop = {
         let _inside = runtime.enter();

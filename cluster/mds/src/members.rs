@@ -113,9 +113,14 @@ impl Members {
         book
     }
 
+    /// The other servers, and where they are.
+    pub fn others(&self) -> Vec<(MemberId, SocketAddr)> {
+        self.book().into_iter().map(|(id, address)| (id, address.socket)).collect()
+    }
+
     /// The addresses for clients, the leader's first. None if there has only been this server.
     pub fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<_> = self.book().into_iter().map(|(id, address)| (id, address.socket)).collect();
+        let mut all = self.others();
         if self.terms.ledger.peek(|state| !state.members().is_empty()) {
             all.push((self.me(), self.address));
         }

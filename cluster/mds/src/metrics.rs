@@ -74,6 +74,8 @@ pub struct Metrics {
     pub heartbeats: Counts,
     /// Snapshots and clones.
     pub snapshots: crate::snapshot::counts::Counts,
+    /// Hosts and their certificates.
+    pub hosts: crate::hosts::figures::Figures,
     /// Tasks, workers and schedules.
     pub tasks: crate::tasks::figures::Figures,
     requests: Family<Request, Counter>,
@@ -125,6 +127,7 @@ impl Metrics {
             heartbeats: Counts::new(registry),
             snapshots: crate::snapshot::counts::Counts::new(registry),
             tasks: crate::tasks::figures::Figures::new(registry),
+            hosts: crate::hosts::figures::Figures::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),

@@ -13,6 +13,8 @@ pub enum RefusalKind {
     Invalid,
     /// Check the name or id: nothing with this one exists.
     NotFound,
+    /// Get another token.
+    Denied,
     /// Choose another name.
     Exists,
     /// Discard the requests that were meant for the volume that had this name before.
@@ -39,6 +41,7 @@ impl RefusalKind {
         match self {
             Self::Invalid => "invalid",
             Self::NotFound => "not_found",
+            Self::Denied => "denied",
             Self::Exists => "exists",
             Self::Replaced => "replaced",
             Self::Precondition | Self::InUse => "precondition",
@@ -57,6 +60,7 @@ impl RefusalKind {
             Self::NotFound => tonic::Code::NotFound,
             Self::Exists | Self::Replaced => tonic::Code::AlreadyExists,
             Self::Precondition | Self::InUse | Self::Fenced => tonic::Code::FailedPrecondition,
+            Self::Denied => tonic::Code::PermissionDenied,
             Self::Conflict => tonic::Code::Aborted,
             Self::NoSpace => tonic::Code::ResourceExhausted,
             Self::Unavailable => tonic::Code::Unavailable,
@@ -90,6 +94,8 @@ impl Refusal {
         invalid => Invalid,
         /// The thing does not exist.
         not_found => NotFound,
+        /// The token is not good.
+        denied => Denied,
         /// The name is taken.
         exists => Exists,
         /// The name belongs to another volume now.

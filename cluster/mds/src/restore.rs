@@ -4,9 +4,11 @@
 //! leaves nothing that serves, and can be repeated. Must never know: raft, generated types.
 
 pub(crate) mod gathering;
+mod keys;
 
 use crate::context::unix_ms;
 use crate::directory::{self, UNFINISHED};
+use crate::hosts::{keyring, policy};
 use crate::state::MetaState;
 use crate::store::Store;
 use crate::{Config, TABLES, dump, members};
@@ -16,7 +18,13 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
-use tokio::net::TcpListener;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+
+/// What an interrupted restore or a new file system leaves in a directory that counts as empty.
+const LEFT_OVER: [&str; 5] = [UNFINISHED, keyring::FILE, keyring::UNFINISHED, keys::SCRATCH, "lost+found"];
+/// Longest wait for a connection to an old server. One that runs accepts sooner.
+const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// Where the metadata comes from.
 #[derive(Clone, Copy, Debug)]
@@ -32,21 +40,31 @@ pub enum Source<'a> {
 /// # Errors
 /// If the source can not be read or is in use, `data_dir` has other files, or the old group still works. Nothing has changed then.
 pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> {
+    restore_with_key(source, None, config).await
+}
+
+/// Like [`restore`], also with the authority's key from this file.
+///
+/// # Errors
+/// As [`restore`], and if a key file can not be read.
+pub async fn restore_with_key(source: Source<'_>, key: Option<&Path>, config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     fs::create_dir_all(dir)
         .with_context(|| format!("can not create the data directory: data_dir={}", dir.display()))?;
     let _alone = directory::lock(dir)?;
     let is_in_place =
         matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
-    let mut others = fs::read_dir(dir)?
-        .flatten()
-        .filter(|entry| entry.file_name() != UNFINISHED && entry.file_name() != "lost+found");
+    let mut others =
+        fs::read_dir(dir)?.flatten().filter(|entry| LEFT_OVER.iter().all(|name| entry.file_name() != *name));
     ensure!(
         is_in_place || others.next().is_none(),
         "data_dir has something already, move it away first: path={}",
         dir.display()
     );
     let unfinished = dir.join(UNFINISHED);
+    let mut keys = keys::read(source, key)?;
+    keys.extend(keyring::read(&dir.join(keyring::FILE))?);
+    let mut own = spline_trust::current().dir().and_then(policy::load);
     // The lock keeps a server from starting on the old tables meanwhile.
     let (mut state, _lock) = match source {
         Source::Path(path) if path.is_dir() => {
@@ -63,11 +81,33 @@ pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> 
                     config.listen
                 )
             })?;
-            (gathering::gather(listener).await?, None)
+            keys::certify_process(&keys, &Default::default(), config)?;
+            if let Some(own) = &own {
+                spline_trust::current().apply(own.clone())?;
+            }
+            let state = gathering::gather(listener).await?;
+            // Without any catalogue, the authorities are those that the chunkservers have just accepted.
+            own = own.or_else(|| keys::first_policy(state.cluster()));
+            (state, None)
         }
     };
     state.format_level().is_known().map_err(anyhow::Error::msg)?;
+    state.restore_hosts(own.as_ref(), unix_ms())?;
+    if state.register().exists() && spline_trust::current().dir().is_some() {
+        keys::certify_process(&keys, state.register(), config)?;
+        spline_trust::current().apply(policy::of(&state))?;
+        if state.register().newest().is_some_and(|newest| !keys.contains_key(&newest)) {
+            tracing::warn!(
+                "the authority's key is missing, so no host can join or renew: copy a backup's key file to authority.key in data_dir, or \
+                 start the server and run spline authority replace"
+            );
+        }
+    }
     require_dead(&state, config).await?;
+    if !keys.is_empty() {
+        keyring::write(dir, &keys)
+            .with_context(|| format!("can not write the authority's key: data_dir={}", dir.display()))?;
+    }
     if state.format_level() < Level::MANAGED {
         tracing::warn!(
             "the copy is from before the cluster was upgraded: the previous build can not start on the restored data_dir, and no volume \
@@ -105,7 +145,14 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     let addresses: Vec<_> =
         known.map(|address| address.to_string()).chain(config.join.iter().cloned()).collect();
     let cards = members::answering(&addresses, state.cluster()).await;
-    let running: BTreeSet<_> = cards.iter().map(|card| card.address.to_string()).collect();
+    let mut running: BTreeSet<_> = cards.iter().map(|card| card.address.to_string()).collect();
+    // A closed cluster gives no card to a host that it does not know. Then a port that is open must count.
+    for address in servers.values().map(|member| member.address).filter(|address| !address.ip().is_loopback())
+    {
+        if let Ok(Ok(_)) = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(address)).await {
+            running.insert(address.to_string());
+        }
+    }
     // The group may have changed since the copy was made, so a leader counts as a majority.
     ensure!(
         2 * running.len() <= servers.len() && cards.iter().all(|card| !card.leads),

@@ -10,6 +10,8 @@ mod cluster;
 mod disks;
 mod eras;
 pub(crate) mod gathering;
+mod hosts;
+pub(crate) mod keys;
 mod members;
 pub mod peers;
 mod recovery;
@@ -19,6 +21,7 @@ mod tasks;
 mod volumes;
 mod workers;
 
+use crate::hosts::Hosts;
 use crate::members::Members;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::term::{Term, Terms};
@@ -40,13 +43,14 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 pub struct Service {
     terms: Arc<Terms>,
     members: Arc<Members>,
+    hosts: Arc<Hosts>,
     board: activity::Board,
 }
 
 impl Service {
     /// Serves within the terms of this server.
-    pub fn new(terms: Arc<Terms>, members: Arc<Members>) -> Self {
-        Self { terms, members, board: activity::Board::default() }
+    pub fn new(terms: Arc<Terms>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
+        Self { terms, members, hosts, board: activity::Board::default() }
     }
 
     /// The term in which a request is served. If this server does not lead, the answer tells the caller of the others.
@@ -80,6 +84,7 @@ impl Service {
             .max_decoding_message_size(recovery::MESSAGE_BYTES_MAX);
         let activity = pb::activity_server::ActivityServer::new(self.clone())
             .max_decoding_message_size(activity::REPORT_BYTES_MAX);
+        let hosts = pb::hosts_server::HostsServer::new(self.clone());
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
@@ -96,6 +101,7 @@ impl Service {
             .add_service(Named::new(Guarded::new(members, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(activity, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
+            .add_service(Named::new(Guarded::new(hosts, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(recovery, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(disks, &callers), id.clone(), Arc::clone(&refused)))
             .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))

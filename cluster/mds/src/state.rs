@@ -8,6 +8,7 @@
 
 pub mod agenda;
 mod copysets;
+pub mod hosts;
 pub mod members;
 pub mod placing;
 pub mod record;
@@ -44,6 +45,7 @@ pub struct MetaState {
     chunkservers: BTreeMap<ChunkserverId, Chunkserver>,
     copysets: BTreeMap<CopysetId, Copyset>,
     places: placing::Places,
+    register: hosts::Register,
     snapshots: snapshots::Snapshots,
     agenda: agenda::Agenda,
     /// Rows that have changed since the last [`MetaState::take_changed`].
@@ -67,6 +69,7 @@ impl MetaState {
                 self.changed.insert(Key::Counters);
                 Ok(Answer::Done)
             }
+            Command::Hosts(command) => self.change_hosts(command),
             Command::Members(command) => self.change_members(command),
             Command::Snapshots(command) => self.change_snapshots(command),
             Command::Agenda(command, now_ms) => self.change_agenda(command, *now_ms),

@@ -52,6 +52,7 @@ const AGENDA: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
 /// Keys of [`META`].
 const FORMAT: &str = "format";
 const COUNTERS: &str = "counters";
+const HOSTS: &str = "hosts";
 const APPLIED: &str = "applied";
 const CHECKPOINT: &str = "checkpoint";
 
@@ -191,6 +192,7 @@ impl Store {
     pub fn replace(&self, state: &MetaState, applied: Option<LogPosition>) -> io::Result<()> {
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
+            write.open_table(META)?.remove(HOSTS)?;
             write.delete_table(VOLUMES)?;
             write.delete_table(SEGMENTS)?;
             write.delete_table(DELETIONS)?;
@@ -228,8 +230,10 @@ impl Reading {
 
     /// Shows each row to `visit`, in the order of the keys.
     pub(crate) fn rows(&self, mut visit: impl FnMut(Key, &[u8]) -> io::Result<()>) -> io::Result<()> {
-        if let Some(row) = self.0.open_table(META).map_err(unread)?.get(COUNTERS).map_err(unread)? {
-            visit(Key::Counters, row.value())?;
+        for (key, name) in [(Key::Counters, COUNTERS), (Key::Hosts, HOSTS)] {
+            if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
+                visit(key, row.value())?;
+            }
         }
         self.each(VOLUMES, |id, row| visit(Key::Volume(VolumeId::new(id)), row))?;
         self.each(SEGMENTS, |(id, index), row| {
@@ -290,6 +294,7 @@ fn put(
                     put_meta(write, COUNTERS, row)?;
                 }
             }
+            Key::Hosts => put_row(&mut write.open_table(META)?, HOSTS, row)?,
             Key::Volume(id) => put_row(&mut volumes, id.get(), row)?,
             Key::Segment(id, index) => put_row(&mut segments, (id.get(), index.get()), row)?,
             Key::Deletion(id) => put_row(&mut deletions, id.get(), row)?,

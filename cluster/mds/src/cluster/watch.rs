@@ -8,6 +8,7 @@ use crate::health::changes::{Change, Told};
 use crate::health::left::Goal;
 use crate::health::survey::{Health, Share, Survey};
 use crate::health::{Condition, Past, Scene, condition};
+use crate::hosts::plan::View;
 use crate::metrics::Levels;
 use crate::refusal::Refusal;
 use crate::scheduler::view::server_state;
@@ -171,6 +172,10 @@ impl Cluster {
         }
         let lacks_worker = self.context.crew().is_missing(scene.now);
         condition.warn_of_tasks(scene.state, lacks_worker);
+        condition.warn_of_hosts(
+            &View { state: scene.state, reports: &self.context.reports(), now: scene.now },
+            scene.now_ms,
+        );
         self.context.recovery.amend(scene.state, condition)
     }
 

@@ -68,6 +68,13 @@ fn remedied(kind: &str) -> &str {
         "schedule_failed" => "no schedule fails any more",
         "backup_damaged" => "no damage in backup stores is left to report",
         "backup_mismatch" => "the alarm of a backup's comparison was dismissed",
+        "open" => "the cluster is closed",
+        "plain" => "nobody speaks plain text any more",
+        "copied_key" => "nobody shows an old or unknown certificate any more",
+        "moved_disk" => "every chunkserver runs on its own host",
+        "no_certificate" => "the leading metadata server has a certificate",
+        "replacing" => "the replacement of the authority waits for nobody",
+        "key_missing" => "the metadata servers have the authority's key",
         other => other,
     }
 }

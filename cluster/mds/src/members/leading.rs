@@ -224,6 +224,14 @@ impl Members {
         }
     }
 
+    /// Lets one of these servers lead. Returns whether one could.
+    pub async fn hand_over_to(&self, wanted: &[MemberId]) -> bool {
+        let mut seats = Seats::of(&self.group);
+        seats.all.retain(|id, _| wanted.contains(id));
+        let Some(heir) = seats.heir(&self.roster()) else { return false };
+        self.group.transfer_leadership(node_of(heir)).await.is_ok()
+    }
+
     /// Lets another server lead, if this one does and another one can.
     pub async fn hand_over(&self) {
         if self.group.status().role == Role::Leader

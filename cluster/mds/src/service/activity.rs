@@ -4,6 +4,7 @@ use super::Service;
 use crate::activity::{Reports, Watchers};
 use crate::state::MetaState;
 use crate::topology::Topology;
+use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
 use std::collections::{BTreeSet, HashSet};
@@ -70,7 +71,9 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::DiskActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let report = request.into_inner();
+        let (who, report) = (Who::of(&request), request.into_inner());
+        let id = spline_types::ChunkserverId::new(report.chunkserver_id);
+        crate::hosts::check_owner(&self.term().await?.context, &who, id)?;
         self.post("activity.report_disk", |posted, now| posted.disks.put(report.chunkserver_id, report, now))
             .await
     }

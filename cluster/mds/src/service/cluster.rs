@@ -7,10 +7,12 @@ use crate::cluster::Reporter;
 use crate::cluster::orders::{self, Digests, MemberChange, Orders, Place};
 use crate::cluster::registration::{Caller, Registration};
 use crate::cluster::scrub::{Check, Report, Stage};
+use crate::hosts;
 use crate::ledger::Revision;
 use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::topology::{Heartbeat, ReplicaReport, Topology, Unsound};
+use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::{Duration, Instant};
@@ -27,7 +29,7 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::RegisterRequest>,
     ) -> Result<Response<pb::RegisterReply>, Status> {
         let caller = Caller::of(request.remote_addr(), request.local_addr());
-        let asked = request.into_inner();
+        let (who, asked) = (Who::of(&request), request.into_inner());
         let asked = Registration {
             store_uuid: asked.store_uuid,
             address: asked.address,
@@ -39,7 +41,18 @@ impl pb::cluster_server::Cluster for Service {
         };
         let term = self.term().await?;
         self.serve("cluster.register", async {
+            let is_named =
+                |store: &String| *store == asked.store_uuid || Some(store) == asked.replaces.as_ref();
+            let named: Vec<_> = term.context.ledger.peek(|state| {
+                state
+                    .chunkservers()
+                    .filter(|server| is_named(&server.store_uuid))
+                    .map(|server| server.id)
+                    .collect()
+            });
+            named.into_iter().try_for_each(|id| hosts::check_owner(&term.context, &who, id))?;
             let id = term.cluster.register(asked, caller).await?;
+            hosts::claim(&term.context, &who, id).await?;
             let (cluster_id, level) =
                 term.context.ledger.peek(|state| (state.cluster().to_owned(), state.level()));
             Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })
@@ -52,10 +65,11 @@ impl pb::cluster_server::Cluster for Service {
         request: Request<pb::HeartbeatRequest>,
     ) -> Result<Response<pb::HeartbeatReply>, Status> {
         let caller = Caller::of(request.remote_addr(), request.local_addr());
-        let asked = request.into_inner();
+        let (who, asked) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(asked.chunkserver_id);
         let term = self.term().await?;
         self.serve("cluster.heartbeat", async {
+            hosts::check_owner(&term.context, &who, id)?;
             let led = asked.copysets.iter().filter(|report| report.leader);
             let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
             let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
@@ -88,6 +102,7 @@ impl pb::cluster_server::Cluster for Service {
                 has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
             };
             let orders = term.cluster.heartbeat(from, heartbeat).await?;
+            hosts::claim(&term.context, &who, id).await?;
             // Not reached during a recovery, when lists may lack snapshots.
             let era_orders = term.snapshots.exchange(&led, done).await;
             let now = term.context.ledger.revision();

@@ -14,6 +14,7 @@ use crate::state::recovery::{Claim, Covers, Group, Past, Rollback, Testimony, To
 use crate::state::snapshots::SnapshotId;
 use crate::volume::check_size;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
@@ -30,13 +31,15 @@ pub(super) type Pieces = BoxStream<'static, Result<pb::BackupPiece, Status>>;
 impl pb::recovery_server::Recovery for Service {
     type BackupStream = Pieces;
 
-    async fn backup(&self, _: Request<pb::BackupRequest>) -> Result<Response<Pieces>, Status> {
+    async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Pieces>, Status> {
         let term = self.term().await?;
         self.serve("recovery.backup", async {
             let all = catalogue::backup(&term.context).await?;
+            let mut keys = super::keys::for_backup(&self.hosts.keyring.keys(), &Who::of(&request));
             let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
                 data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
                 total_bytes: all.len() as u64,
+                authority_keys: std::mem::take(&mut keys),
             });
             Ok(stream::iter(pieces.map(Ok)).boxed())
         })
@@ -61,10 +64,11 @@ impl pb::recovery_server::Recovery for Service {
     }
 
     async fn attend(&self, request: Request<pb::AttendRequest>) -> Result<Response<pb::AttendReply>, Status> {
-        let asked = request.into_inner();
+        let (who, asked) = (Who::of(&request), request.into_inner());
         let term = self.term().await?;
         self.serve("recovery.attend", async {
             let from = place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
+            crate::hosts::check_owner(&term.context, &who, from.id)?;
             let kept = asked.catalogue.unwrap_or_default();
             let newer = catalogue::newer(
                 &term.context,

@@ -16,6 +16,8 @@ use spline_types::{ChunkserverId, CopysetId, SegmentIndex, VolumeId};
 pub enum Key {
     /// The only row of counters.
     Counters,
+    /// The only row of hosts and authorities.
+    Hosts,
     /// A volume.
     Volume(#[serde(with = "id")] VolumeId),
     /// A segment of a volume.
@@ -65,6 +67,7 @@ impl MetaState {
             .iter()
             .flat_map(|(volume, of)| of.keys().map(|index| Key::Segment(*volume, *index)));
         std::iter::once(Key::Counters)
+            .chain(self.register.exists().then_some(Key::Hosts))
             .chain(self.owners().map(|volume| Key::Volume(volume.id)))
             .chain(segments)
             .chain(self.deletions.keys().copied().map(Key::Deletion))
@@ -79,6 +82,7 @@ impl MetaState {
     pub fn row(&self, key: Key) -> Option<Vec<u8>> {
         match key {
             Key::Counters => Some(write(&self.counters)),
+            Key::Hosts => self.register.exists().then(|| write(&self.register)),
             Key::Volume(id) => self.owner(id).map(write),
             Key::Snapshot(id) => self.snapshot(id).map(write),
             Key::Errands(id) => self.snapshots.errands.get(&id).map(write),
@@ -105,6 +109,7 @@ impl MetaState {
     fn put(&mut self, key: Key, row: &[u8]) -> Result<(), String> {
         match key {
             Key::Counters => self.counters = read::<Counters>(key, row)?,
+            Key::Hosts => self.register = read(key, row)?,
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
             Key::Errands(id) => self.put_errands(id, read(key, row)?),

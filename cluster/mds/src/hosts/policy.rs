@@ -1,0 +1,56 @@
+//! The policy that follows from the register, and its copy in the host's directory. That copy outlives `data_dir`, for a restore.
+
+use crate::state::MetaState;
+use crate::state::hosts::Later;
+use spline_trust::{HostDir, Plain, Policy};
+use spline_types::ChunkserverId;
+use std::fs::{self, File};
+use std::io::{self, Write};
+
+/// Name of the copy.
+const COPY: &str = "mds-policy.json";
+/// No true generation is so high. With one near the end of the numbers, its host could never be revoked again.
+const GENERATION_MAX: u64 = 1 << 48;
+
+/// The policy.
+pub fn of(state: &MetaState) -> Policy {
+    let register = state.register();
+    let until = register.plain.until_ms.map(|until| until.div_ceil(1000));
+    Policy {
+        cluster: state.cluster().to_owned(),
+        revision: register.revision,
+        authorities: register.authorities.iter().map(|row| row.certificate.clone()).collect(),
+        lowest: register.hosts.iter().map(|(name, row)| (name.clone(), row.lowest)).collect(),
+        plain: register.plain.networks.iter().map(|network| Plain { network: *network, until }).collect(),
+        not_ready: register.not_ready.clone(),
+        known: register.addresses(),
+        chunkservers: register.owners.clone(),
+    }
+}
+
+/// What restored metadata takes from the policy of a chunkserver. `None` if that is of another cluster.
+pub fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
+    let mut later = Later::of(kept);
+    later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
+    later.owners.retain(|id, _| state.chunkserver(ChunkserverId::new(*id)).is_some());
+    (kept.cluster == state.cluster()).then_some(later)
+}
+
+/// The copy, if it can be read.
+pub(crate) fn load(dir: &HostDir) -> Option<Policy> {
+    Policy::decode(&fs::read(dir.path().join(COPY)).ok()?).ok()
+}
+
+/// Replaces the copy, unless that is newer. Blocks.
+pub(super) fn save(dir: &HostDir, policy: &Policy) -> io::Result<()> {
+    if load(dir).is_some_and(|kept| kept.cluster == policy.cluster && kept.revision >= policy.revision) {
+        return Ok(());
+    }
+    // The directory may belong to another user, whose links must not be followed.
+    let partial = dir.path().join(format!("{COPY}.{}.new", std::process::id()));
+    let _ = fs::remove_file(&partial);
+    let mut file = File::create_new(&partial)?;
+    file.write_all(&policy.encode())?;
+    file.sync_all()?;
+    fs::rename(partial, dir.path().join(COPY))
+}

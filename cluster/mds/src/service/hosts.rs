@@ -1,0 +1,193 @@
+//! The service `Hosts`: operators manage hosts and the authority; hosts join, renew, and follow the policy.
+
+mod messages;
+
+use super::{Service, keys};
+use crate::refusal::Refusal;
+use messages::{parse, parse_all, texts};
+use spline_rpc::caller::Who;
+use spline_rpc::mds as pb;
+use spline_trust::{Generation, Policy, Role};
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::hosts_server::Hosts for Service {
+    async fn add(
+        &self,
+        request: Request<pb::AddHostsRequest>,
+    ) -> Result<Response<pb::AddHostsReply>, Status> {
+        let asked = request.into_inner();
+        let context = &self.term().await?.context;
+        self.serve("hosts.add", async {
+            let roles = parse_all::<Role>(&asked.roles)?.into_iter().collect();
+            let invited = self.hosts.add(context, parse_all(&asked.names)?, roles, asked.all).await?;
+            Ok(pb::AddHostsReply {
+                tokens: invited.iter().map(messages::token).collect(),
+                mds: self.hosts.servers(),
+            })
+        })
+        .await
+    }
+
+    async fn list(&self, _: Request<pb::ListHostsRequest>) -> Result<Response<pb::ListHostsReply>, Status> {
+        let context = &self.term().await?.context;
+        self.serve("hosts.list", async {
+            self.hosts.prepare(context).await?;
+            Ok(context.view(messages::list))
+        })
+        .await
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveHostRequest>,
+    ) -> Result<Response<pb::RemoveHostReply>, Status> {
+        let asked = request.into_inner();
+        let context = &self.term().await?.context;
+        self.serve("hosts.remove", async {
+            let chunkservers = self.hosts.remove(context, parse(&asked.name)?, asked.force).await?;
+            Ok(pb::RemoveHostReply { chunkservers })
+        })
+        .await
+    }
+
+    async fn order_renewal(
+        &self,
+        request: Request<pb::OrderRenewalRequest>,
+    ) -> Result<Response<pb::OrderRenewalReply>, Status> {
+        let asked = request.into_inner();
+        let context = &self.term().await?.context;
+        self.serve("hosts.order_renewal", async {
+            let names = self.hosts.order_renewal(context, parse_all(&asked.names)?).await?;
+            Ok(pb::OrderRenewalReply { names: texts(names) })
+        })
+        .await
+    }
+
+    async fn move_disks(
+        &self,
+        request: Request<pb::MoveDisksRequest>,
+    ) -> Result<Response<pb::MoveDisksReply>, Status> {
+        let asked = request.into_inner();
+        let context = &self.term().await?.context;
+        self.serve("hosts.move_disks", async {
+            self.hosts.give(context, parse(&asked.host)?, asked.chunkservers).await?;
+            Ok(pb::MoveDisksReply {})
+        })
+        .await
+    }
+
+    async fn close(
+        &self,
+        request: Request<pb::CloseClusterRequest>,
+    ) -> Result<Response<pb::PlainNetworks>, Status> {
+        let asked = request.into_inner();
+        let context = &self.term().await?.context;
+        self.serve("hosts.close", async {
+            self.hosts.close(context, asked.force).await?;
+            Ok(context.view(messages::plain))
+        })
+        .await
+    }
+
+    async fn open(
+        &self,
+        request: Request<pb::OpenClusterRequest>,
+    ) -> Result<Response<pb::PlainNetworks>, Status> {
+        let asked = request.into_inner();
+        let context = &self.term().await?.context;
+        self.serve("hosts.open", async {
+            let time = (asked.seconds > 0).then(|| Duration::from_secs(asked.seconds));
+            self.hosts.open(context, parse_all(&asked.networks)?, time).await?;
+            Ok(context.view(messages::plain))
+        })
+        .await
+    }
+
+    async fn show_authority(
+        &self,
+        _: Request<pb::ShowAuthorityRequest>,
+    ) -> Result<Response<pb::AuthorityInfo>, Status> {
+        let context = &self.term().await?.context;
+        self.serve("hosts.show_authority", async {
+            self.hosts.prepare(context).await?;
+            Ok(context.view(messages::authority))
+        })
+        .await
+    }
+
+    async fn replace_authority(
+        &self,
+        _: Request<pb::ReplaceAuthorityRequest>,
+    ) -> Result<Response<pb::AuthorityInfo>, Status> {
+        let context = &self.term().await?.context;
+        self.serve("hosts.replace_authority", async {
+            self.hosts.replace(context).await?;
+            Ok(context.view(messages::authority))
+        })
+        .await
+    }
+
+    async fn join(
+        &self,
+        request: Request<pb::JoinHostRequest>,
+    ) -> Result<Response<pb::HostCertificate>, Status> {
+        let (who, asked) = (Who::of(&request), request.into_inner());
+        let context = &self.term().await?.context;
+        self.serve("hosts.join", async {
+            let token = parse(&asked.token)?;
+            let certified =
+                self.hosts.join(context, &token, &messages::key(&asked.public_key)?, who.address).await?;
+            Ok(messages::certificate(&certified, self.hosts.servers()))
+        })
+        .await
+    }
+
+    async fn follow(
+        &self,
+        request: Request<pb::FollowPolicyRequest>,
+    ) -> Result<Response<pb::FollowPolicyReply>, Status> {
+        let (who, asked) = (Who::of(&request), request.into_inner());
+        let context = &self.term().await?.context;
+        self.serve("hosts.follow", async {
+            let report = messages::report(&who, &asked)?;
+            let kept =
+                Some(&asked.policy).filter(|bytes| !bytes.is_empty()).map(|bytes| Policy::decode(bytes));
+            let kept = kept.transpose().map_err(|error| Refusal::invalid(error.to_string()))?;
+            messages::note_sightings(&mut context.reports(), &asked);
+            let orders = self.hosts.follow(context, &who, report, kept).await?;
+            let policy = orders.policy.map(|policy| policy.encode()).unwrap_or_default();
+            Ok(pb::FollowPolicyReply { policy, renew: orders.renew, send_policy: orders.send_policy })
+        })
+        .await
+    }
+
+    async fn renew(
+        &self,
+        request: Request<pb::RenewHostRequest>,
+    ) -> Result<Response<pb::HostCertificate>, Status> {
+        let (who, asked) = (Who::of(&request), request.into_inner());
+        let context = &self.term().await?.context;
+        self.serve("hosts.renew", async {
+            if !who.is_known() {
+                return Err(Refusal::unavailable("a key is renewed only over TLS"));
+            }
+            let (name, shown) = match who.host.filter(|_| who.address.is_some()) {
+                Some(host) => (host.name, host.generation),
+                None => (parse(&asked.host)?, Generation::new(asked.generation)),
+            };
+            let certified =
+                self.hosts.renew(context, name, shown, &messages::key(&asked.public_key)?).await?;
+            Ok(messages::certificate(&certified, self.hosts.servers()))
+        })
+        .await
+    }
+
+    async fn fetch_keys(
+        &self,
+        request: Request<pb::FetchKeysRequest>,
+    ) -> Result<Response<pb::FetchKeysReply>, Status> {
+        Ok(Response::new(keys::reply(&self.hosts.keyring.keys(), &Who::of(&request), request.get_ref())))
+    }
+}

@@ -1,0 +1,50 @@
+//! How the keys of the authorities pass between metadata servers.
+
+use crate::hosts::keyring::{self, Keys};
+use spline_rpc::caller::Who;
+use spline_rpc::leader::{Call, Leader, Repeat};
+use spline_rpc::mds::{self as pb, hosts_client::HostsClient};
+use spline_trust::{Authority, Fingerprint};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Longest wait for an answer. The next round is due then.
+const LIMIT: Duration = Duration::from_secs(1);
+
+/// The connection to another server that may have keys.
+pub(crate) struct Holder(Leader);
+
+impl Holder {
+    pub(crate) fn new(address: SocketAddr) -> Self {
+        // Its answers list no addresses, so calls stay with this server.
+        Self(Leader::new(vec![address.to_string()], LIMIT))
+    }
+
+    /// The wanted keys that it gives, and all that it has. `None` if it does not answer.
+    pub(crate) async fn ask(&self, wanted: &[Fingerprint]) -> Option<(Keys, Vec<Fingerprint>)> {
+        let request = pb::FetchKeysRequest { authorities: wanted.iter().map(ToString::to_string).collect() };
+        let call = Call { cluster: None, repeat: Repeat::Harmless };
+        let asked = self.0.ask(call, request, |channel, request| async move {
+            HostsClient::new(channel).fetch_keys(request).await
+        });
+        let reply = tokio::time::timeout(LIMIT, asked).await.ok()?.ok()?.message;
+        let keys = reply.keys.values().filter_map(|text| Authority::decode(text).ok()).map(keyring::entry);
+        let held = reply.held.iter().filter_map(|text| text.parse().ok()).collect();
+        Some((keys.filter(|(authority, _)| wanted.contains(authority)).collect(), held))
+    }
+}
+
+/// Over plain text the caller only learns which keys there are.
+pub(super) fn reply(keys: &Keys, who: &Who, asked: &pb::FetchKeysRequest) -> pb::FetchKeysReply {
+    let given =
+        keys.iter().filter(|(name, _)| who.is_known() && asked.authorities.contains(&name.to_string()));
+    pb::FetchKeysReply {
+        keys: given.map(|(name, authority)| (name.to_string(), authority.encode())).collect(),
+        held: keys.keys().map(ToString::to_string).collect(),
+    }
+}
+
+/// The key file for a backup. Empty over plain text.
+pub(super) fn for_backup(keys: &Keys, who: &Who) -> Vec<u8> {
+    if who.is_known() && !keys.is_empty() { keyring::encode(keys) } else { Vec::new() }
+}

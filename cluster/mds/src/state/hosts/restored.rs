@@ -1,0 +1,140 @@
+//! The register after a restore. Hosts have joined, renewed and left since the backup was made.
+//!
+//! A certificate proves that its host has joined or renewed. Revocations come back from the policies that chunkservers keep. Such a policy
+//! never adds an authority or a network, because its sender may be one of the revoked.
+
+use super::{AuthorityRow, HostRow, Plain, Register};
+use crate::refusal::Refusal;
+use crate::state::{MetaState, RESTORE_GAP};
+use serde::{Deserialize, Serialize};
+use spline_trust::{Certificate, Generation, HostName, Policy};
+use spline_types::Level;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How many generations a restore skips, because they may have been issued: those of 80 years.
+const GENERATION_GAP: u64 = 1000;
+
+/// The last restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The revision of the backup.
+    pub from: u64,
+    /// The first revision after the restore.
+    pub to: u64,
+    /// Policies from between the two are still wanted.
+    pub is_merging: bool,
+    /// An operator has opened or closed the cluster, or moved disks, since. That counts more than those policies.
+    pub is_overruled: bool,
+}
+
+/// What a policy from after the backup says.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Later {
+    /// The lowest generation of each host.
+    pub lowest: BTreeMap<HostName, Generation>,
+    /// The host of each chunkserver id.
+    pub owners: BTreeMap<u32, HostName>,
+    /// Nobody may speak plain text.
+    pub is_closed: bool,
+}
+
+impl Later {
+    /// That part of a policy.
+    pub fn of(policy: &Policy) -> Self {
+        Self {
+            lowest: policy.lowest.clone(),
+            owners: policy.chunkservers.clone(),
+            is_closed: policy.plain.is_empty(),
+        }
+    }
+}
+
+impl MetaState {
+    /// Prepares the register of a backup for use. `own` is the last policy of a metadata server on this host. If it is newer, all of it
+    /// counts.
+    ///
+    /// # Errors
+    /// If the two together have too many hosts.
+    pub fn restore_hosts(&mut self, own: Option<&Policy>, now_ms: u64) -> Result<(), Refusal> {
+        let register = &mut self.register;
+        if let Some(own) =
+            own.filter(|own| own.cluster == self.counters.cluster && own.revision > register.revision)
+        {
+            register.catch_up(own, now_ms)?;
+            self.counters.founded_at = self.counters.founded_at.max(Level::SNAPSHOTS);
+        }
+        if !register.exists() {
+            return Ok(());
+        }
+        let unfinished = register.restored.take().filter(|restored| restored.is_merging);
+        let from = unfinished.map_or(register.revision, |restored| restored.from);
+        register.revision = (register.revision + RESTORE_GAP).max(now_ms);
+        register.restored =
+            Some(Restored { from, to: register.revision, is_merging: true, is_overruled: false });
+        register.floor += GENERATION_GAP;
+        for row in register.hosts.values_mut() {
+            row.issued = Generation::new(row.issued.get().saturating_add(GENERATION_GAP));
+            // The token may have been used since.
+            row.invitation = None;
+        }
+        Ok(())
+    }
+}
+
+impl Register {
+    /// Whether the policy of this revision may know what the backup did not.
+    pub fn wants_policy(&self, revision: u64) -> bool {
+        self.restored.as_ref().is_some_and(|Restored { from, to, is_merging, .. }| {
+            *is_merging && ((from + 1..*to).contains(&revision) || revision > self.revision)
+        })
+    }
+
+    fn catch_up(&mut self, policy: &Policy, now_ms: u64) -> Result<(), Refusal> {
+        self.merge(&Later::of(policy))?;
+        let (kept, dropped): (Vec<_>, _) =
+            self.authorities.drain(..).partition(|row| policy.authorities.contains(&row.certificate));
+        self.retired.extend(dropped.iter().map(|row| row.certificate.fingerprint()));
+        let row = |(at, certificate): (usize, &Certificate)| {
+            let old = kept.iter().find(|row| row.certificate == *certificate);
+            let is_known = at == 0 || old.is_some_and(|row| row.is_known);
+            AuthorityRow {
+                certificate: certificate.clone(),
+                created_ms: old.map_or(now_ms, |row| row.created_ms),
+                is_known,
+            }
+        };
+        self.authorities = policy.authorities.iter().enumerate().map(row).collect();
+        let until_ms =
+            policy.plain.first().and_then(|plain| plain.until).map(|until| until.saturating_mul(1000));
+        self.set_plain(
+            &Plain { networks: policy.plain.iter().map(|plain| plain.network).collect(), until_ms },
+            &policy.not_ready,
+        );
+        (self.owners, self.revision) = (policy.chunkservers.clone(), policy.revision);
+        Ok(())
+    }
+
+    pub(super) fn overrule(&mut self) {
+        self.restored.iter_mut().for_each(|restored| restored.is_overruled = true);
+    }
+
+    pub(super) fn merge(&mut self, later: &Later) -> Result<(), Refusal> {
+        for (name, lowest) in &later.lowest {
+            let row = self.row(name)?;
+            if *lowest > row.lowest {
+                (row.lowest, row.issued) = (*lowest, row.issued.max(*lowest));
+            }
+            // It was removed, or has renewed. In the second case it will show its certificate.
+            if row.generation().is_some_and(|generation| generation < row.lowest) {
+                *row = HostRow { current: None, offered: None, ..row.clone() };
+            }
+        }
+        if self.restored.as_ref().is_some_and(|restored| !restored.is_overruled) {
+            self.owners.extend(later.owners.clone());
+            if later.is_closed {
+                self.set_plain(&Plain::default(), &BTreeSet::new());
+            }
+        }
+        Ok(())
+    }
+}
