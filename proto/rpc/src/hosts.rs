@@ -62,6 +62,8 @@ struct Follower<'a> {
     sends_policy: bool,
     /// A policy that has yet to reach its file.
     unsaved: Option<Policy>,
+    /// The servers that were last written to the host's directory.
+    servers: Vec<String>,
 }
 
 impl<'a> Follower<'a> {
@@ -75,6 +77,7 @@ impl<'a> Follower<'a> {
             answering: None,
             sends_policy: false,
             unsaved: None,
+            servers: Vec::new(),
         }
     }
 
@@ -104,6 +107,9 @@ impl<'a> Follower<'a> {
             })?);
         }
         self.apply().await;
+        if own.is_some() {
+            self.keep_servers().await;
+        }
         if let Some(own) = own.filter(|_| reply.renew)
             && let Err(error) = renewal::renew(&self.trust, own, &self.proven, call).await
         {
@@ -119,6 +125,19 @@ impl<'a> Follower<'a> {
             Err(error) => {
                 tracing::warn!(%error, "could not keep the cluster's policy for the next start, trying again")
             }
+        }
+    }
+
+    /// A host must find the others when the server at which it has joined is away.
+    async fn keep_servers(&mut self) {
+        let listed = self.proven.listed();
+        let Some(dir) = self.trust.dir().filter(|_| !listed.is_empty() && listed != self.servers).cloned()
+        else {
+            return;
+        };
+        self.servers.clone_from(&listed);
+        if let Err(error) = blocking(move || dir.set_servers(&listed)).await {
+            tracing::warn!(%error, "can not keep the addresses of the metadata servers, list all of them in mds");
         }
     }
 

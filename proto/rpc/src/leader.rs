@@ -255,6 +255,11 @@ impl Leader {
         }
     }
 
+    /// The servers that answers have listed, sorted.
+    pub(crate) fn listed(&self) -> Vec<String> {
+        lock(&self.book).listed().iter().cloned().collect()
+    }
+
     fn next(&self, tried: &BTreeMap<String, String>) -> Option<String> {
         lock(&self.book).in_order().iter().find(|address| !tried.contains_key(*address)).cloned()
     }

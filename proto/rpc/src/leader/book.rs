@@ -46,6 +46,10 @@ impl Book {
         &self.order
     }
 
+    pub(super) const fn listed(&self) -> &BTreeSet<String> {
+        &self.listed
+    }
+
     /// Whether there may be several servers. A socket is only another way to one of them.
     pub(super) fn has_several(&self) -> bool {
         self.order.iter().filter(|address| !address.starts_with('/')).count() > 1
