@@ -79,22 +79,30 @@ impl Gate {
     /// The next connection that has sent something and whose other end is known. Cancel safe.
     pub async fn accept(&mut self) -> (Stream, Peer) {
         loop {
+            match self.try_accept().await {
+                Ok(accepted) => return accepted,
+                Err(error) => tracing::warn!(%error, "could not accept a connection"),
+            }
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    /// Like [`accept`](Self::accept), for a server that can free descriptors itself.
+    ///
+    /// # Errors
+    /// If the system fails to accept. Pause before the next call.
+    pub async fn try_accept(&mut self) -> io::Result<(Stream, Peer)> {
+        loop {
             tokio::select! {
                 // Finished arrivals hold no place, so they must not pile up.
                 biased;
                 Some(arrived) = self.arrivals.join_next() => {
                     if let Ok(Some(stream)) = arrived {
                         let peer = stream.peer().clone();
-                        return (stream, peer);
+                        return Ok((stream, peer));
                     }
                 }
-                accepted = self.listener.accept() => match accepted {
-                    Ok((tcp, there)) => self.receive(tcp, there),
-                    Err(error) => {
-                        tracing::warn!(%error, "could not accept a connection");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
-                    }
-                },
+                accepted = self.listener.accept() => accepted.map(|(tcp, there)| self.receive(tcp, there))?,
             }
         }
     }
