@@ -28,6 +28,8 @@ mod recent;
 mod refusal;
 mod stream;
 mod switch;
+#[cfg(test)]
+mod tests;
 mod text;
 mod tls;
 mod token;
