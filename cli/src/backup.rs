@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it
+    /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it. The authority's key, a secret, goes to
+    /// FILE.key
     #[command(after_help = "Example:\n  spline mds backup /backup/today")]
     Backup {
         /// An existing file is replaced once the new one is complete
@@ -38,14 +39,7 @@ pub enum BackupCommand {
 /// Those of the server and of the file; or that a loss was not confirmed.
 pub async fn run(command: BackupCommand, mds: &MdsClient, output: Output) -> anyhow::Result<()> {
     match command {
-        BackupCommand::Backup { file } => {
-            let path = file.display().to_string();
-            ensure!(file.is_file() || !file.exists(), "not a regular file, name one: path={path}");
-            let bytes = mds.backup().await?;
-            replace(&file, &bytes).with_context(|| format!("can not write the backup: path={path}"))?;
-            let written = serde_json::json!({ "path": path, "bytes": bytes.len() });
-            output.print(&written, |_| format!("wrote {} bytes of metadata to {path}", bytes.len()))
-        }
+        BackupCommand::Backup { file } => back_up(&file, mds, output).await,
         BackupCommand::AcceptLoss { yes } => {
             let loss = mds.accept_loss(yes).await?;
             output.print(&loss, describe)?;
@@ -62,6 +56,27 @@ pub async fn run(command: BackupCommand, mds: &MdsClient, output: Output) -> any
             Ok(())
         }
     }
+}
+
+async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result<()> {
+    let path = file.display().to_string();
+    ensure!(file.is_file() || !file.exists(), "not a regular file, name one: path={path}");
+    let (bytes, keys) = mds.backup().await?;
+    // It has no secret, and the service's user must read the file.
+    replace(&file.canonicalize().unwrap_or_else(|_| file.into()), &bytes, 0o644)
+        .with_context(|| format!("can not write the backup: path={path}"))?;
+    let key_path = (!keys.is_empty()).then(|| format!("{path}.key"));
+    if key_path.is_some() {
+        replace(&file.with_added_extension("key"), &keys, 0o600)
+            .with_context(|| format!("can not write the authority's key: path={path}.key"))?;
+    }
+    output.print(&serde_json::json!({ "path": path, "bytes": bytes.len(), "key_path": key_path }), |_| {
+        let key = match &key_path {
+            Some(path) => format!("wrote the authority's key to {path}; keep it secret"),
+            None => "got no key of an authority: the leader has none, or this host has not joined".into(),
+        };
+        format!("wrote {} bytes of metadata to {path}\n{key}", bytes.len())
+    })
 }
 
 const ACCEPTED: &str = "the loss is accepted, volumes open again";
@@ -81,12 +96,11 @@ fn describe(loss: &Loss) -> String {
 }
 
 /// Writes a file durably. If that fails, an older one stays as it is.
-fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+    let path = std::path::absolute(path)?;
     let mut partial = path.clone().into_os_string();
     partial.push(format!(".{}.new", std::process::id()));
-    // Every user may list volumes and chunkservers anyway, and the service's user must read the file.
-    let mut file = File::options().write(true).create_new(true).mode(0o644).open(&partial)?;
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(&partial)?;
     let written =
         file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, &path));
     written.inspect_err(|_| _ = fs::remove_file(&partial))?;

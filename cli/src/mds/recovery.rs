@@ -28,22 +28,23 @@ pub struct Loss {
 }
 
 impl MdsClient {
-    /// All metadata of one moment.
-    pub async fn backup(&self) -> anyhow::Result<Vec<u8>> {
+    /// All metadata of one moment, and the keys of the authority, which are empty if the server keeps them back.
+    pub async fn backup(&self) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
         const BROKEN: &str = "the backup has broken off, try again";
         // As a change, so that the metadata of another cluster does not replace a good backup.
         let asked = self.change(pb::BackupRequest {}, |channel, request| async move {
             RecoveryClient::new(channel).backup(request).await
         });
-        let (mut pieces, mut bytes, mut total) = (asked.await?, Vec::new(), None);
+        let (mut pieces, mut bytes, mut keys, mut total) = (asked.await?, Vec::new(), Vec::new(), None);
         while let Some(piece) =
             tokio::time::timeout(PIECE_LIMIT, pieces.message()).await.context(BROKEN)?.context(BROKEN)?
         {
             bytes.extend(piece.data);
+            keys.extend(piece.authority_keys);
             total = Some(piece.total_bytes);
         }
         ensure!(total == Some(bytes.len() as u64), "{BROKEN}: bytes={}", bytes.len());
-        Ok(bytes)
+        Ok((bytes, keys))
     }
 
     /// Tells the loss, and accepts it if `confirmed`.
