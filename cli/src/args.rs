@@ -110,6 +110,11 @@ pub enum Command {
     /// Show and replace the authority that signs the certificates of hosts
     #[command(subcommand, after_help = "Example:\n  spline authority show")]
     Authority(crate::authority::AuthorityCommand),
+    /// Show who has done what, when, from where, and with what outcome
+    #[command(
+        after_help = "Examples:\n  spline audit disk0\n  spline audit --user alice --since 2h\n  spline audit --action host.join --failed"
+    )]
+    Audit(crate::audit::Audit),
     /// Show and remove metadata servers, back up the metadata
     #[command(subcommand, after_help = "Example:\n  spline mds status")]
     Mds(Mds),

@@ -4,11 +4,12 @@
 //! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
 //! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
-//! [`volume_backup`], [`schedule`], [`task`], [`libvirt`], [`host`], [`join`], [`authority`],
+//! [`volume_backup`], [`schedule`], [`task`], [`libvirt`], [`host`], [`join`], [`authority`], [`audit`],
 //! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
 //! [`shell`] → [`progress`], [`output`], [`exit`].
 
 pub mod args;
+pub mod audit;
 pub mod authority;
 pub mod backup;
 pub mod clone;
@@ -99,6 +100,7 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     let mds = || reach::prepare(&cli.global);
     match cli.command {
         args::Command::Host(command) => block_on(host::run(command, &mds()?, output)),
+        args::Command::Audit(wanted) => block_on(audit::run(wanted, &mds()?, output)),
         args::Command::Join(wanted) => block_on(join::run(wanted, &cli.global.trust_dir, output)),
         args::Command::Authority(command) => block_on(authority::run(command, &mds()?, output)),
         args::Command::Volume(command) => block_on(volume::run(command, &mds()?, output)),

@@ -3,6 +3,7 @@
 //! Called by the commands. Must not know how results are printed.
 
 pub mod activity;
+pub(crate) mod audit;
 pub(crate) mod backups;
 pub mod disks;
 pub(crate) mod hosts;

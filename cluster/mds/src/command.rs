@@ -53,6 +53,8 @@ pub enum Command {
     Snapshots(crate::state::snapshots::SnapshotCommand),
     /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not before version 6.
     Agenda(Box<crate::state::agenda::AgendaCommand>, u64),
+    /// Writes an entry of the audit log, unless the change that comes with it is refused. Not before version 6. Returns what that does.
+    Audit(Box<crate::state::audit::Entry>, Option<Box<Command>>),
     /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
     RaiseLevel {
         /// The next level.
@@ -351,6 +353,8 @@ impl Command {
             Self::Hosts(_) => "hosts",
             Self::Snapshots(command) => command.name(),
             Self::Agenda(command, _) => command.name(),
+            Self::Audit(_, Some(change)) => change.name(),
+            Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",
             Self::Recover { .. } => "recover",
             Self::Restore { .. } => "restore",

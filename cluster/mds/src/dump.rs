@@ -6,7 +6,7 @@
 //! | part | content; numbers are little-endian |
 //! |---|---|
 //! | head | `SPLINEMD`, version (u32), format of the tables (u32), 1 if a log position follows (u8), its term, node and index (u64) |
-//! | each row | kind (u8), id (u64 for volumes and the agenda, otherwise u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
+//! | each row | kind (u8), id (u64 for volumes, agenda and audit, else u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
 //! | end | CRC-32C of everything before it (u32) |
 
 use crate::state::MetaState;
@@ -107,10 +107,11 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Errands(id) => (7, Some(id), None),
         Key::Agenda(_) => (8, None, None),
         Key::Hosts => (9, None, None),
+        Key::Audit(_) => (10, None, None),
     };
     dump.put_u8(kind);
-    if let Key::Agenda(id) = key {
-        dump.put_u64_le(id.0);
+    if let Key::Agenda(RowId(id)) | Key::Audit(id) = key {
+        dump.put_u64_le(id);
     }
     if let Some(volume) = volume {
         dump.put_u64_le(volume.get());
@@ -135,6 +136,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         7 => Key::Errands(VolumeId::new(rest.try_get_u64_le()?)),
         8 => Key::Agenda(RowId(rest.try_get_u64_le()?)),
         9 => Key::Hosts,
+        10 => Key::Audit(rest.try_get_u64_le()?),
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

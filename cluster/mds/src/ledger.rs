@@ -3,6 +3,7 @@
 //! Called by the operations ([`crate::volume`], [`crate::session`], [`crate::cluster`]). Must never know: what commands mean, who requests
 //! them.
 
+use crate::audit;
 use crate::command::{Command, Outcome};
 use crate::machine::SharedState;
 use crate::members::seats::Seats;
@@ -92,12 +93,14 @@ impl Ledger {
         }
     }
 
-    /// Writes a command to the log and waits until it is applied.
+    /// Writes a command to the log and waits until it is applied. Within an [audited](audit) call, it carries the call's entry.
     ///
     /// # Errors
     /// The refusal of `apply`; `Unavailable` if this server does not lead or the outcome is unknown; `NoSpace` if the log is full.
     pub async fn propose(&self, command: Command) -> Outcome {
-        let logged = LogCommand::new(Bytes::from(command.encode(self.level.get())), Bytes::new());
+        let level = self.level.get();
+        let command = audit::carry(command, level);
+        let logged = LogCommand::new(Bytes::from(command.encode(level)), Bytes::new());
         if self.term.is_some_and(|term| term != self.group.status().term) {
             return Err(refuse(ProposeError::NotLeader { leader: None }));
         }
@@ -108,6 +111,7 @@ impl Ledger {
         };
         serde_json::from_slice::<Outcome>(&answer)
             .map_err(|error| Refusal::internal(format!("answer can not be read: error={error}")))?
+            .inspect(|_| audit::carried(command))
     }
 
     /// Reads the committed state. It contains every change that was acknowledged before the call.

@@ -8,13 +8,14 @@
 //! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
 //! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
 //! [`snapshot`] has the operations on snapshots and clones, [`tasks`] those on tasks, backups and schedules; a schedule has a [`rule`].
-//! [`restore`] and [`recovery`] bring lost metadata back. [`hosts`] has certificates, tokens and the policy.
+//! [`restore`] and [`recovery`] bring lost metadata back. [`audit`] records who has done what. [`hosts`] has certificates, tokens and the policy.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
 
 pub mod activity;
 pub mod allocation;
+pub mod audit;
 pub mod cluster;
 pub mod command;
 pub mod config;

@@ -70,6 +70,8 @@ pub struct Metrics {
     pub apply: ApplyMetrics,
     /// Number of refused calls that were meant for another cluster.
     pub strangers: Counter,
+    /// Number of audited calls whose outcome is not in the audit log.
+    pub unaudited: Counter,
     /// What heartbeats cost.
     pub heartbeats: Counts,
     /// Snapshots and clones.
@@ -124,6 +126,7 @@ impl Metrics {
         let metrics = Self {
             apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
             strangers: Counter::default(),
+            unaudited: Counter::default(),
             heartbeats: Counts::new(registry),
             snapshots: crate::snapshot::counts::Counts::new(registry),
             tasks: crate::tasks::figures::Figures::new(registry),
@@ -151,6 +154,7 @@ impl Metrics {
         );
         let mds = registry.sub_registry_with_prefix("spline_mds");
         let m = metrics.clone();
+        mds.register("unaudited_calls", "Calls whose outcome the audit log lacks", m.unaudited);
         mds.register("commands", "Commands applied, by kind and outcome", m.apply.commands);
         mds.register("apply_seconds", "Time to apply a batch and write its rows", m.apply.seconds);
         mds.register("requests", "Requests served, by method and status", m.requests);

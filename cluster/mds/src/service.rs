@@ -5,6 +5,7 @@
 //! Must never know: how anything is decided.
 
 mod activity;
+mod audit;
 mod backups;
 mod cluster;
 mod disks;
@@ -79,6 +80,8 @@ impl Service {
                  do they have the right address?"
             );
         });
+        let layers = Layers { id, refused, callers, terms: Arc::clone(&self.terms) };
+        let audit = pb::audit_server::AuditServer::new(self.clone());
         let members = pb::members_server::MembersServer::new(self.clone());
         let recovery = pb::recovery_server::RecoveryServer::new(self.clone())
             .max_decoding_message_size(recovery::MESSAGE_BYTES_MAX);
@@ -98,20 +101,21 @@ impl Service {
         let cluster =
             pb::cluster_server::ClusterServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX);
         Routes::default()
-            .add_service(Named::new(Guarded::new(members, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(activity, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(volumes, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(hosts, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(recovery, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(disks, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(sessions, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(snapshots, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(eras, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(tasks, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(backups, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(schedules, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(workers, &callers), id.clone(), Arc::clone(&refused)))
-            .add_service(Named::new(Guarded::new(cluster, &callers), id.clone(), refused))
+            .add_service(layers.around(audit))
+            .add_service(layers.around(members))
+            .add_service(layers.around(activity))
+            .add_service(layers.around(volumes))
+            .add_service(layers.around(hosts))
+            .add_service(layers.around(recovery))
+            .add_service(layers.around(disks))
+            .add_service(layers.around(sessions))
+            .add_service(layers.around(snapshots))
+            .add_service(layers.around(eras))
+            .add_service(layers.around(tasks))
+            .add_service(layers.around(backups))
+            .add_service(layers.around(schedules))
+            .add_service(layers.around(workers))
+            .add_service(layers.around(cluster))
     }
 
     /// Carries out a request, counts it and measures its time. Converts a refusal to a status.
@@ -137,6 +141,21 @@ impl Service {
             }
             Status::from(refusal)
         })
+    }
+}
+
+/// What a call passes before its service: the check of the cluster, that of the caller, and the audit.
+struct Layers<'a> {
+    id: &'a ClusterId,
+    refused: Refused,
+    callers: Guard,
+    terms: Arc<Terms>,
+}
+
+impl Layers<'_> {
+    fn around<S>(&self, service: S) -> Named<Guarded<audit::Audited<S>>> {
+        let guarded = Guarded::new(audit::Audited::new(service, &self.terms), &self.callers);
+        Named::new(guarded, self.id.clone(), Arc::clone(&self.refused))
     }
 }
 

@@ -7,6 +7,7 @@
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and `copysets` carry out commands.
 
 pub mod agenda;
+pub mod audit;
 mod copysets;
 pub mod hosts;
 pub mod members;
@@ -48,6 +49,7 @@ pub struct MetaState {
     register: hosts::Register,
     snapshots: snapshots::Snapshots,
     agenda: agenda::Agenda,
+    audit: audit::Log,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     changed: BTreeSet<Key>,
 }
@@ -73,6 +75,7 @@ impl MetaState {
             Command::Members(command) => self.change_members(command),
             Command::Snapshots(command) => self.change_snapshots(command),
             Command::Agenda(command, now_ms) => self.change_agenda(command, *now_ms),
+            Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),
             Command::Restore { now_ms } => {

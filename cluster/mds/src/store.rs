@@ -48,6 +48,7 @@ const COPYSETS: TableDefinition<u32, &[u8]> = TableDefinition::new("copysets");
 const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
 const ERRANDS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
 const AGENDA: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
+const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 
 /// Keys of [`META`].
 const FORMAT: &str = "format";
@@ -117,6 +118,7 @@ impl Store {
             write.open_table(SNAPSHOTS).map_err(|e| failed("tables", e))?;
             write.open_table(ERRANDS).map_err(|e| failed("tables", e))?;
             write.open_table(AGENDA).map_err(|e| failed("tables", e))?;
+            write.open_table(AUDIT).map_err(|e| failed("tables", e))?;
         }
         commit(write)
     }
@@ -201,6 +203,7 @@ impl Store {
             write.delete_table(SNAPSHOTS)?;
             write.delete_table(ERRANDS)?;
             write.delete_table(AGENDA)?;
+            write.delete_table(AUDIT)?;
             put_format(&write, state.format_level())?;
             put(&write, state.keys().map(|key| (key, state.row(key))))?;
             put_applied(&write, applied)
@@ -244,7 +247,8 @@ impl Reading {
         self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))?;
         self.each(SNAPSHOTS, |(id, era), row| visit(Key::Snapshot(SnapshotId::new(id, era)), row))?;
         self.each(ERRANDS, |id, row| visit(Key::Errands(VolumeId::new(id)), row))?;
-        self.each(AGENDA, |id, row| visit(Key::Agenda(RowId(id)), row))
+        self.each(AGENDA, |id, row| visit(Key::Agenda(RowId(id)), row))?;
+        self.each(AUDIT, |number, row| visit(Key::Audit(number), row))
     }
 
     fn each<K: redb::Key + 'static>(
@@ -286,6 +290,7 @@ fn put(
     let mut snapshots = write.open_table(SNAPSHOTS)?;
     let mut errands = write.open_table(ERRANDS)?;
     let mut agenda = write.open_table(AGENDA)?;
+    let mut audit = write.open_table(AUDIT)?;
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
         match key {
@@ -303,6 +308,7 @@ fn put(
             Key::Snapshot(id) => put_row(&mut snapshots, (id.volume.get(), id.era.get()), row)?,
             Key::Errands(id) => put_row(&mut errands, id.get(), row)?,
             Key::Agenda(id) => put_row(&mut agenda, id.0, row)?,
+            Key::Audit(number) => put_row(&mut audit, number, row)?,
         }
     }
     Ok(())

@@ -72,6 +72,7 @@ impl Hosts {
             tracing::warn!(from = from.map(tracing::field::display), %refusal, "a host may not join");
         })?;
         let signing = signing(&*self.signer(context)?, key);
+        crate::audit::note("host", &name);
         log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward))).await?;
         self.sign(context, name, key, "join")
     }

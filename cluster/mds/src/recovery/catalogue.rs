@@ -1,4 +1,4 @@
-//! Copies of the metadata: backups, and the catalogue, which is a backup without segments that three chunkservers keep.
+//! Copies of the metadata: backups, and the catalogue, which is a backup without segments and audit log that three chunkservers keep.
 //!
 //! Called by [`crate::service`]. Must never know: generated types, the format of a copy.
 
@@ -66,7 +66,7 @@ pub async fn newer(
     }
     let mut cache = context.recovery.catalogue.0.lock().await;
     if cache.as_ref().is_none_or(|(last, next)| last.revision < revision && *next <= now) {
-        let data = dump(context, |key| !matches!(key, Key::Segment(..))).await?;
+        let data = dump(context, |key| !matches!(key, Key::Segment(..) | Key::Audit(_))).await?;
         let pause = Duration::from_secs((data.len() as u64 / BYTES_PER_SECOND).clamp(PAUSE.0, PAUSE.1));
         *cache = Some((Catalogue { revision, data }, now + pause));
     }

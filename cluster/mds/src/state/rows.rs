@@ -34,6 +34,8 @@ pub enum Key {
     Errands(#[serde(with = "id")] VolumeId),
     /// A task, a backup store, or the like.
     Agenda(super::agenda::RowId),
+    /// An entry of the audit log.
+    Audit(u64),
 }
 
 /// The row of a segment: the copysets that take turns.
@@ -76,6 +78,7 @@ impl MetaState {
             .chain(self.snapshots.rows.keys().copied().map(Key::Snapshot))
             .chain(self.snapshots.errands.keys().copied().map(Key::Errands))
             .chain(self.agenda.keys())
+            .chain(self.audit.keys())
     }
 
     /// The JSON of a row; `None` if it does not exist.
@@ -86,6 +89,7 @@ impl MetaState {
             Key::Volume(id) => self.owner(id).map(write),
             Key::Snapshot(id) => self.snapshot(id).map(write),
             Key::Errands(id) => self.snapshots.errands.get(&id).map(write),
+            Key::Audit(number) => self.audit.row(number),
             Key::Agenda(id) => self.agenda.row(id).as_ref().map(write),
             Key::Segment(id, index) => {
                 Some(write(&SegmentRow(self.segment(id, index)?.written(self.format_level()))))
@@ -113,6 +117,7 @@ impl MetaState {
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
             Key::Errands(id) => self.put_errands(id, read(key, row)?),
+            Key::Audit(number) => self.audit.put(number, &read(key, row)?, row),
             Key::Agenda(id) => self.put_on_agenda(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(turns) = read(key, row)?;

@@ -2,6 +2,7 @@
 
 use super::Tasks;
 use super::relay::{Listed, Question};
+use crate::audit;
 use crate::context::unix_ms;
 use crate::refusal::Refusal;
 use crate::rule::{Rule, name_at};
@@ -93,12 +94,20 @@ impl Tasks {
     }
 
     async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
-        self.snapshots.cut(&[snapshot_name(volume)?], Origin::Schedule, false).await.map(drop)
+        let names = [snapshot_name(volume)?];
+        let cut = self.snapshots.cut(&names, Origin::Schedule, false);
+        audit::scheduled(&self.context, "snapshot.create", &[("name", names[0].as_str())], cut)
+            .await
+            .map(drop)
     }
 
     async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
-        let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
-        self.log(AgendaCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await.map(drop)
+        let start = async {
+            let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
+            self.log(AgendaCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
+        };
+        let details = [("source", volume.as_str()), ("store", store)];
+        audit::scheduled(&self.context, "backup.create", &details, start).await.map(drop)
     }
 
     /// Deletes the backups that a schedule does not keep, if it has made a new one.
@@ -111,7 +120,9 @@ impl Tasks {
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
             for backup in row().await?.map(|row| expired(&row.rule, &backups)).unwrap_or_default() {
-                self.ask(&store, Question::Delete(backup.clone())).await?;
+                let (details, delete) =
+                    ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
+                audit::scheduled(&self.context, "backup.delete", &details, self.ask(&store, delete)).await?;
                 tracing::info!(backup = backup.id, store, "backup expired");
             }
             Ok::<_, Refusal>(task)

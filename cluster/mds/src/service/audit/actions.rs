@@ -1,0 +1,143 @@
+//! The table of audited calls, with the fields that the log keeps. What is not named here, such as a token, never gets there. Pure.
+
+use crate::audit::Details;
+use prost::Message;
+use spline_rpc::mds as pb;
+use std::collections::{BTreeMap, HashMap};
+
+/// An audited call.
+pub(super) struct Action {
+    /// Its path within the package.
+    call: &'static str,
+    /// Its name in the log.
+    pub(super) name: &'static str,
+    /// Reads its request. `None` if this one is not audited, or is no such message, which the service then refuses.
+    pub(super) details: fn(&[u8]) -> Option<Details>,
+}
+
+/// Rows are `call => name, request { fields }`, and `if flag` if only requests with that flag count.
+macro_rules! actions {
+    ($($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident)?;)*) => {
+        &[$(Action {
+            call: $call,
+            name: $name,
+            details: |bytes| {
+                let pb::$request { $($field,)* $($flag,)? .. } = Message::decode(bytes).ok()?;
+                $($flag.then_some(())?;)?
+                Some(details(&[$((stringify!($field), &$field)),*]))
+            },
+        }),*]
+    };
+}
+
+const ACTIONS: &[Action] = actions! {
+    "Volumes/Create" => "volume.create", CreateVolumeRequest { name, size_bytes, limits };
+    "Volumes/Resize" => "volume.resize", ResizeVolumeRequest { name, size_bytes };
+    "Volumes/Rename" => "volume.rename", RenameVolumeRequest { name, new_name, force };
+    "Volumes/SetLimits" => "volume.limit", SetLimitsRequest { name, changes };
+    "Volumes/Delete" => "volume.delete", DeleteVolumeRequest { name, force, snapshots };
+    "Sessions/Open" => "volume.force_open", OpenSessionRequest { volume, gateway } if force;
+    "Sessions/TakeOver" => "volume.take_over", OpenSessionRequest { volume, gateway };
+    "Snapshots/Create" => "snapshot.create", CreateSnapshotsRequest { force, names };
+    "Snapshots/Rename" => "snapshot.rename", RenameSnapshotRequest { name, new_name };
+    "Snapshots/Delete" => "snapshot.delete", SnapshotRequest { name };
+    "Snapshots/Rollback" => "snapshot.rollback", RollbackRequest { name, force };
+    "Snapshots/CreateClone" => "volume.clone", CreateCloneRequest { source, name, size_bytes };
+    "Cluster/Remove" => "disk.lose", RemoveChunkserverRequest { chunkserver_id };
+    "Cluster/Upgrade" => "cluster.upgrade", UpgradeClusterRequest { force };
+    "Cluster/Scrub" => "cluster.scrub", ScrubRequest { volume, bytes_per_second };
+    "Disks/Drain" => "disk.drain", DisksRequest { what };
+    "Disks/Keep" => "disk.keep", DisksRequest { what };
+    "Disks/Forget" => "disk.remove", DisksRequest { what };
+    "Disks/Lose" => "disk.lose", DisksRequest { what };
+    "Disks/Maintain" => "disk.maintain", MaintainDisksRequest { what, seconds };
+    "Disks/BalanceLeaders" => "cluster.balance", BalanceLeadersRequest {};
+    "Members/Set" => "cluster.set", ClusterSettings { values };
+    "Members/Remove" => "mds.remove", RemoveMemberRequest { id };
+    "Recovery/Backup" => "mds.backup", BackupRequest {};
+    "Recovery/AcceptLoss" => "mds.accept_loss", AcceptLossRequest {} if confirmed;
+    "Tasks/Flatten" => "volume.flatten", FlattenRequest { volume };
+    "Tasks/Cancel" => "task.cancel", TaskRequest { id };
+    "Backups/AddStore" => "store.add", BackupStore { name, url, endpoint };
+    "Backups/RemoveStore" => "store.remove", RemoveStoreRequest { name };
+    "Backups/Sweep" => "store.sweep", SweepStoreRequest { store, all_clusters };
+    "Backups/Create" => "backup.create", CreateBackupRequest { source, store, name, full };
+    "Backups/Delete" => "backup.delete", DeleteBackupRequest { id, store, pin };
+    "Backups/Restore" => "backup.restore", RestoreBackupRequest { id, store, volume, lazy };
+    "Backups/Verify" => "backup.verify", VerifyBackupsRequest { id, store, percent };
+    "Schedules/Set" => "schedule.set", SetScheduleRequest { volume, backups, store, rule };
+    "Hosts/Add" => "host.add", AddHostsRequest { all, roles, names };
+    "Hosts/Join" => "host.join", JoinHostRequest {};
+    "Hosts/Remove" => "host.remove", RemoveHostRequest { name, force };
+    "Hosts/OrderRenewal" => "host.renew", OrderRenewalRequest { names };
+    "Hosts/MoveDisks" => "host.adopt", MoveDisksRequest { host, chunkservers };
+    "Hosts/Close" => "cluster.close", CloseClusterRequest { force };
+    "Hosts/Open" => "cluster.open", OpenClusterRequest { seconds, networks };
+    "Hosts/ReplaceAuthority" => "authority.replace", ReplaceAuthorityRequest {};
+};
+
+/// The row for the path of a request.
+pub(super) fn of(path: &str) -> Option<&'static Action> {
+    let call = path.strip_prefix("/spline.mds.v1.")?;
+    ACTIONS.iter().find(|action| action.call == call)
+}
+
+fn details(fields: &[(&str, &dyn Field)]) -> Details {
+    let mut details = Details::default();
+    fields.iter().for_each(|(key, field)| field.add_to(&mut details, key));
+    details
+}
+
+/// A field of a request. One that is not set adds nothing.
+trait Field {
+    fn add_to(&self, details: &mut Details, key: &str);
+}
+
+trait Single: Default + PartialEq + ToString {}
+impl Single for String {}
+impl Single for bool {}
+impl Single for u32 {}
+impl Single for u64 {}
+
+impl<T: Single> Field for T {
+    fn add_to(&self, details: &mut Details, key: &str) {
+        if *self != T::default() {
+            details.add(key, &self.to_string());
+        }
+    }
+}
+
+impl<T: Single> Field for Vec<T> {
+    fn add_to(&self, details: &mut Details, plural: &str) {
+        self.iter().for_each(|item| item.add_to(details, plural.trim_end_matches('s')));
+    }
+}
+
+impl Field for HashMap<String, String> {
+    fn add_to(&self, details: &mut Details, _: &str) {
+        BTreeMap::from_iter(self).into_iter().for_each(|(key, value)| details.add(key, value));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_rpc::rights::{self, RIGHTS, Role};
+
+    #[test]
+    fn every_call_of_admins_is_audited_unless_it_only_lists() {
+        for right in
+            RIGHTS.iter().filter(|right| right.role == Role::Admin && right.call.starts_with("spline.mds."))
+        {
+            assert_ne!(
+                of(&format!("/{}", right.call)).is_some(),
+                right.call.ends_with("/List"),
+                "{}",
+                right.call
+            );
+        }
+        for Action { call, .. } in ACTIONS {
+            assert!(rights::of(&format!("/spline.mds.v1.{call}")).is_some(), "{call}");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Records the calls of a service in the audit log.
+//!
+//! Lies between the guard, which names the caller, and the service. The outcome is on record before the caller hears it.
+
+use super::actions::{self, Action};
+use crate::audit::Call;
+use crate::audit::ration::Ration;
+use crate::term::Terms;
+use spline_rpc::caller::Who;
+use spline_rpc::rights::{self, Role};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{Body as _, BoxFuture, Context, Poll, Service};
+use tonic::server::NamedService;
+use tonic::service::AxumBody;
+use tonic::{Code, Status};
+
+/// Most bytes of an audited request: gRPC's usual limit.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Bytes before a message of gRPC: whether it is compressed, which no service accepts, and its length.
+const PREFIX_BYTES: usize = 5;
+/// Failed calls of others than admins that the log takes of one service. Anybody can fail to join, and a gateway repeats its calls; at
+/// this rate they need months to push the other entries out.
+const FAILURES_LOGGED: (u32, Duration) = (30, Duration::from_secs(3600));
+/// The same for the journal.
+const FAILURES_TOLD: (u32, Duration) = (10, Duration::from_secs(1));
+
+/// A service whose calls are audited.
+#[derive(Clone)]
+pub(crate) struct Audited<S> {
+    inner: S,
+    recorder: Arc<Recorder>,
+}
+
+struct Recorder {
+    terms: Arc<Terms>,
+    /// Of the log and of the journal.
+    rations: Mutex<[Ration; 2]>,
+}
+
+impl<S> Audited<S> {
+    pub(crate) fn new(inner: S, terms: &Arc<Terms>) -> Self {
+        let rations =
+            Mutex::new([FAILURES_LOGGED, FAILURES_TOLD].map(|rate| Ration::new(rate, Instant::now())));
+        Self { inner, recorder: Arc::new(Recorder { terms: Arc::clone(terms), rations }) }
+    }
+}
+
+impl<S: NamedService> NamedService for Audited<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<Request<Body>> for Audited<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<Response<Body>, S::Error>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let path = request.uri().path();
+        let Some(action) = actions::of(path) else { return Box::pin(self.inner.call(request)) };
+        let by_admin = rights::of(path).is_some_and(|right| right.role == Role::Admin);
+        // Call the instance for which `poll_ready` has succeeded, not its clone.
+        let next = self.clone();
+        let Self { mut inner, recorder } = std::mem::replace(self, next);
+        Box::pin(async move {
+            let (request, call) = match begin(action, request).await {
+                Ok((request, Some(call))) => (request, call),
+                Ok((request, None)) => return inner.call(request).await,
+                Err(status) => return Ok(status.into_http()),
+            };
+            let response = call.run(inner.call(request)).await?;
+            let error =
+                Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+            recorder.end(&call, error, by_admin).await;
+            Ok(response)
+        })
+    }
+}
+
+/// Reads a request, and returns it as new.
+async fn begin(
+    action: &Action,
+    request: Request<Body>,
+) -> Result<(Request<Body>, Option<Arc<Call>>), Status> {
+    let ((head, mut body), mut bytes) = (request.into_parts(), Vec::new());
+    while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        if bytes.len() > REQUEST_BYTES_MAX {
+            return Err(Status::out_of_range(format!("the request is too large: limit={REQUEST_BYTES_MAX}")));
+        }
+    }
+    let message = only_message(&bytes)
+        .ok_or_else(|| Status::invalid_argument("the request must be one message, not compressed"))?;
+    let who = head.extensions.get::<Who>().cloned().unwrap_or_default();
+    let call = (action.details)(message).map(|details| Call::new(&who, action.name, details));
+    Ok((Request::from_parts(head, Body::new(AxumBody::from(bytes))), call))
+}
+
+/// Anything else is refused, so that the log and the service can not read different things.
+fn only_message(bytes: &[u8]) -> Option<&[u8]> {
+    let (&[compressed, ref length @ ..], message) = bytes.split_first_chunk::<PREFIX_BYTES>()?;
+    (compressed == 0 && u32::from_be_bytes(*length) as usize == message.len()).then_some(message)
+}
+
+impl Recorder {
+    async fn end(&self, call: &Call, error: Option<Status>, by_admin: bool) {
+        let is_too_fast = |status: &Status| !by_admin && status.code() == Code::ResourceExhausted;
+        if error
+            .as_ref()
+            .is_some_and(|status| spline_rpc::leader::is_not_leader(status) || is_too_fast(status))
+        {
+            // It was not looked at, and the caller repeats it.
+            return call.forget();
+        }
+        let [may_log, may_tell] = if by_admin || error.is_none() { [true; 2] } else { self.take_rations() };
+        if !may_log && !may_tell {
+            call.forget();
+        }
+        let term = self.terms.last().filter(|_| may_log);
+        if !call.end(error.as_ref().map(Status::message), term.as_ref().map(|term| &*term.context)).await {
+            self.terms.metrics.unaudited.inc();
+        }
+    }
+
+    fn take_rations(&self) -> [bool; 2] {
+        self.rations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .each_mut()
+            .map(|ration| ration.take(Instant::now()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_exactly_one_message() {
+        assert_eq!(only_message(b"\0\0\0\0\x02ab"), Some(&b"ab"[..]));
+        for wrong in [&b""[..], b"\0\0\0\0\x02a", b"\x01\0\0\0\x02ab", b"\0\0\0\0\x02ab\0\0\0\0\0"] {
+            assert_eq!(only_message(wrong), None, "{wrong:?}");
+        }
+    }
+}
