@@ -7,11 +7,12 @@
 //!
 //! There are three layers, each for what the others cannot do:
 //! - [`user`]: becomes another user, for good. Whatever the kernel denies that user is out of reach.
-//! - Landlock: puts files out of reach, whatever the user may do. Two things stay possible. The process may connect to a unix socket by
-//!   its path: a new gateway creates its socket anew, so a descriptor kept from the start would not do. (Landlock controls this only from
-//!   Linux 7.1 on.) And it may remove files in the directories of its own files.
-//! - [`seccomp`]: refuses to open files, also where there is no Landlock. It also refuses other programs and processes, sockets other
-//!   than unix sockets, new executable memory, and system calls that open much of the kernel.
+//! - Landlock: puts files out of reach, whatever the user may do.
+//! - [`seccomp`]: refuses to open, remove and rename files, also where there is no Landlock. It also refuses other programs and processes,
+//!   connections of any kind, new executable memory, and system calls that open much of the kernel.
+//!
+//! The [`porter`](crate::porter) has the same layers. It may still connect to unix sockets, fork, and remove files in the directories of
+//! nebd's files.
 //!
 //! Landlock and seccomp are best effort. nebd also runs on kernels without them; the log and `spline_nebd_confined` show whether it is
 //! confined. The new user may not be allowed to remove this process's files at its end. Then dead sockets and empty status files stay
@@ -29,6 +30,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use rustix::fs::Access as May;
+use seccomp::Part;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use user::Account;
@@ -36,13 +38,13 @@ use user::Account;
 /// The newest Landlock version that this was tested with. Newer features of a kernel are not used.
 const LANDLOCK: ABI = ABI::V6;
 
-/// Files that this process still needs. All others are out of reach.
+/// nebd's own files, which its porter changes for it.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
     /// Sockets and status files, which are removed at the end.
     pub removed: Vec<PathBuf>,
-    /// The pid file, which is renamed once within its directory, and removed at the end.
-    pub renamed: Option<PathBuf>,
+    /// The pid file, which is renamed once within its directory, from the first path to the second, and removed at the end.
+    pub renamed: Option<(PathBuf, PathBuf)>,
 }
 
 /// The layers that are in effect.
@@ -79,8 +81,6 @@ impl Confinement {
 pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result<Confinement> {
     // Before Linux 6.4, rustix reads this from /proc when it is first asked, which is out of reach later.
     let _ = rustix::param::page_size();
-    // The directories are opened first, because the new user may not be allowed to open them.
-    let places = places(reach);
     let mut confinement = Confinement::default();
     if let Some(name) = user {
         let account = Account::find(name)?;
@@ -90,7 +90,7 @@ pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result
         check_places(name, reach)?;
     }
     if confine {
-        let restricted = restrict(&places)?;
+        let restricted = restrict(Part::Nebd, &Places::new())?;
         confinement = Confinement { user: confinement.user, ..restricted };
     }
     let Confinement { landlock, seccomp, .. } = confinement;
@@ -104,12 +104,22 @@ pub fn enter(user: Option<&str>, confine: bool, reach: &Reach) -> anyhow::Result
     Ok(confinement)
 }
 
+/// Like [`enter`], for the porter. nebd has the same user and kernel, and tells what came of it.
+pub(crate) fn enter_as_porter(user: Option<&str>, reach: &Reach) -> anyhow::Result<()> {
+    // The directories are opened first, because the new user may not be allowed to open them.
+    let places = places(reach);
+    if let Some(name) = user {
+        Account::find(name)?.become_it()?;
+    }
+    restrict(Part::Porter, &places).map(drop)
+}
+
 /// The directories that stay in reach, and what may be done in each.
 type Places = BTreeMap<PathBuf, (PathFd, BitFlags<AccessFs>)>;
 
 fn places(reach: &Reach) -> Places {
     let removed = reach.removed.iter().map(|path| (path, AccessFs::RemoveFile.into()));
-    let renamed = reach.renamed.iter().map(|path| (path, AccessFs::RemoveFile | AccessFs::MakeReg));
+    let renamed = reach.renamed.iter().map(|(_, path)| (path, AccessFs::RemoveFile | AccessFs::MakeReg));
     let mut places = Places::new();
     for (path, rights) in removed.chain(renamed) {
         let dir = directory(path);
@@ -133,7 +143,7 @@ fn directory(path: &Path) -> &Path {
 /// Checks early whether the new user can remove and rename the files.
 fn check_places(user: &str, reach: &Reach) -> anyhow::Result<()> {
     let may_write = |path: &Path| rustix::fs::access(directory(path), May::WRITE_OK | May::EXEC_OK).is_ok();
-    if let Some(path) = reach.renamed.as_deref().filter(|path| !may_write(path)) {
+    if let Some((_, path)) = reach.renamed.as_ref().filter(|(_, path)| !may_write(path)) {
         anyhow::bail!("user may not write the pid file's directory: user={user} path={}", path.display());
     }
     if let Some(path) = reach.removed.iter().find(|path| !may_write(path)) {
@@ -146,13 +156,13 @@ fn check_places(user: &str, reach: &Reach) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If privileges cannot be renounced, which every kernel since 3.5 allows.
-fn restrict(places: &Places) -> anyhow::Result<Confinement> {
+fn restrict(part: Part, places: &Places) -> anyhow::Result<Confinement> {
     rustix::thread::set_no_new_privs(true)?;
     let landlock = shut_files(places).unwrap_or_else(|error| {
         tracing::warn!(%error, "Landlock failed, files stay in reach");
         RulesetStatus::NotEnforced
     });
-    let seccomp = seccomp::install();
+    let seccomp = seccomp::install(part);
     if let Err(error) = &seccomp {
         tracing::warn!(%error, "seccomp failed, system calls are not restricted");
     }

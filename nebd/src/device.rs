@@ -1,6 +1,6 @@
 //! A volume as a block device of this host, `/dev/nbdX`: the kernel is nebd's only client.
 //!
-//! Two processes share the work. The [`keeper`] stays root. It connects the device to a socket and resizes it, and starts nebd again if it
+//! Two processes share the work. The [`keeper`] keeps its privileges. It connects the device to a socket and resizes it, and starts nebd again if it
 //! dies. nebd serves the kernel on the other end of that socket and is confined like any other; it asks the keeper for what only root may
 //! do ([`attachment`]), over a socket that it inherited as its standard input. An ask is one datagram of JSON, and so is the answer.
 //!

@@ -9,12 +9,14 @@
 //! or [`vhost`] for a guest's device. Then [`inflight`], and either [`link`], which leads to the gateway, or [`lent`], which leads to the
 //! disk. Answers take the same way back. If the volume is a block device of this host, the NBD client is the kernel ([`device`]). Both
 //! protocols share [`export`], [`listener`], [`socket`], [`poller`], [`metrics`], [`memory`], [`takeover`] and [`status_file`].
+//! The [`porter`] and the [`herald`] do what a confined nebd cannot do any more.
 
 pub mod config;
 pub mod confine;
 pub mod device;
 pub mod doors;
 pub mod export;
+pub mod herald;
 pub mod inflight;
 pub mod lent;
 pub mod link;
@@ -23,6 +25,7 @@ pub mod memory;
 pub mod metrics;
 pub mod nbd;
 pub mod poller;
+pub mod porter;
 pub mod socket;
 pub mod status_file;
 pub mod takeover;

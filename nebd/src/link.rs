@@ -15,12 +15,12 @@ mod tests;
 use crate::device::Known;
 use crate::inflight::Limits;
 use crate::poller::Poller;
+use crate::porter::{self, Answer};
 use crate::socket;
 use crate::takeover::Takeover;
 use rustix::event::epoll::EventFlags;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use spline_link::ring::NebdRing;
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header, Hello,
@@ -36,8 +36,8 @@ use thiserror::Error;
 
 /// First wait after a failed attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
-/// How long a gateway usually takes to restart. Until then the wait between attempts does not grow, because an attempt costs no more than
-/// a failed connect().
+/// How long a gateway usually takes to restart. Until then the wait between attempts does not grow, because an attempt costs only a few
+/// system calls.
 const RESTART_TIME: Duration = Duration::from_secs(2);
 /// A link lost sooner than this after its welcome counts as a failed attempt. Otherwise a gateway that accepts links but cannot serve
 /// them would be asked without pause.
@@ -99,9 +99,18 @@ pub enum Next {
 #[derive(Debug)]
 enum State {
     Down { retry_at: Instant },
-    Greeting { socket: OwnedFd, deadline: Instant, ring: Option<Box<NebdRing>> },
+    Greeting { socket: OwnedFd, deadline: Instant, ring: Option<Box<NebdRing>>, asked: Option<Asked> },
     Up { socket: OwnedFd, since: Instant, leaving: Option<Instant> },
     Ended,
+}
+
+/// A hello that the porter says. Until it has answered, the link's socket leads to the porter.
+#[derive(Debug)]
+struct Asked {
+    answer: Answer,
+    /// Where the socket that leads to the gateway is to be watched.
+    poller: Poller,
+    token: u64,
 }
 
 /// The error for a frame that a gateway must not send on this kind of link.
@@ -281,14 +290,6 @@ impl Link {
         if !matches!(self.state, State::Down { .. }) {
             return Err(LinkDown::Timeout);
         }
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let address = SocketAddrUnix::new(&self.path).map_err(io::Error::from)?;
-        let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
-            .map_err(io::Error::from)?;
-        // Connecting a unix socket never takes time. EAGAIN means that the gateway's backlog is full.
-        net::connect(&socket, &address).map_err(io::Error::from)?;
-        poller.add(socket.as_fd(), token, EventFlags::IN)?;
-        socket::widen(socket.as_fd());
         if let Some(takeover) = &self.takeover {
             takeover.update(&mut self.hello);
             self.hello.features &= !FEATURE_CHANGES;
@@ -296,23 +297,83 @@ impl Link {
                 self.hello.features |= FEATURE_CHANGES;
             }
         }
-        let ring = self.say_hello(socket.as_fd())?;
+        let (socket, ring, asked) = match porter::current() {
+            Some(porter) => {
+                let asked = Asked { answer: Answer::default(), poller: poller.clone(), token };
+                let said = self.say_hello(|hello, fds| porter.link(hello, fds));
+                let (socket, ring) = said.map_err(|error| self.without_porter(error))?;
+                (socket, ring, Some(asked))
+            }
+            None => {
+                let socket = socket::unix()?;
+                socket::connect(&socket, &self.path)?;
+                // The hello fits the socket's empty buffer.
+                let (_, ring) =
+                    self.say_hello(|hello, fds| passing::send(socket.as_fd(), &hello.encode(), fds))?;
+                (socket, ring, None)
+            }
+        };
+        poller.add(socket.as_fd(), token, EventFlags::IN)?;
         self.greeting.clear();
-        self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring };
+        self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring, asked };
         Ok(())
     }
 
-    /// Sends the hello, which fits the socket's empty buffer. A new ring goes with it, unless this thread has the volume's file.
-    fn say_hello(&self, socket: BorrowedFd<'_>) -> io::Result<Option<Box<NebdRing>>> {
+    /// Sends the hello. A new ring goes with it, unless this thread has the volume's file.
+    fn say_hello<T>(
+        &self,
+        send: impl FnOnce(&Hello, &[BorrowedFd<'_>]) -> io::Result<T>,
+    ) -> io::Result<(T, Option<Box<NebdRing>>)> {
         if let Some(shown) = &self.shown {
             let features = self.hello.features & !FEATURE_RING | FEATURE_HOLDS;
-            let hello = Hello { features, ..self.hello.clone() };
-            return passing::send(socket, &hello.encode(), &shown.fds()).map(|_| None);
+            return Ok((send(&Hello { features, ..self.hello.clone() }, &shown.fds())?, None));
         }
         let (ring, fds) = NebdRing::create().map_err(io::Error::other)?;
         let fds = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
-        passing::send(socket, &self.hello.encode(), &fds)?;
-        Ok(Some(Box::new(ring)))
+        Ok((send(&self.hello, &fds)?, Some(Box::new(ring))))
+    }
+
+    /// Handles an ask that did not reach the porter. If porter and deputy were killed together, requests would wait for ever. Then this
+    /// process ends as if it had been killed with them, and the next nebd carries the requests out.
+    fn without_porter(&self, error: io::Error) -> io::Error {
+        if error.kind() != io::ErrorKind::BrokenPipe {
+            return error;
+        }
+        let why = "nebd's porter and its deputy were killed, so only a new nebd can reach the gateway";
+        if self.shown.is_none() {
+            tracing::error!(volume = %self.hello.volume, "{why}; this one ends");
+            std::process::exit(1);
+        }
+        io::Error::other(why)
+    }
+
+    /// Reads from the gateway or the porter. Returns whether no more will come.
+    fn hear(&mut self) -> io::Result<bool> {
+        let State::Greeting { socket, asked, .. } = &mut self.state else { return Ok(false) };
+        if let Some(asked) = asked {
+            let Some(Answer { bytes, mut fds }) = asked.answer.read(socket.as_fd())? else {
+                return Ok(false);
+            };
+            if let Ok(Some((Welcome::Accepted(_), _))) = Welcome::decode(&bytes) {
+                // The kernel drops the last descriptors if this process has reached its limit.
+                let is_socket = |fd: &OwnedFd| rustix::net::sockopt::socket_type(fd).is_ok();
+                *socket = fds.pop().filter(is_socket).ok_or(Errno::MFILE)?;
+                asked.poller.add(socket.as_fd(), asked.token, EventFlags::IN)?;
+            }
+            (self.greeting, self.came) = (bytes, fds);
+            return Ok(true);
+        }
+        let mut buffer = [0; GREETING_BYTES];
+        match passing::receive(socket.as_fd(), &mut buffer, &mut self.came) {
+            Ok(count) => {
+                self.greeting.extend_from_slice(&buffer[..count]);
+                Ok(count == 0)
+            }
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Reads the welcome. Returns it once it is complete, if the gateway accepts. The bytes that followed it are
@@ -321,18 +382,13 @@ impl Link {
     /// # Errors
     /// The link ended; the caller calls [`fail`](Self::fail).
     pub fn greet(&mut self, now: Instant) -> Result<Option<Accepted>, LinkDown> {
-        let State::Greeting { socket, .. } = &self.state else { return Ok(None) };
-        let mut buffer = [0; GREETING_BYTES];
-        let count = match passing::receive(socket.as_fd(), &mut buffer, &mut self.came) {
-            Ok(0) => return Err(LinkDown::Closed),
-            Ok(count) => count,
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
-                return Ok(None);
-            }
-            Err(error) => return Err(error.into()),
+        if !self.is_greeting() {
+            return Ok(None);
+        }
+        let ended = self.hear()?;
+        let Some((welcome, used)) = Welcome::decode(&self.greeting)? else {
+            return if ended { Err(LinkDown::Closed) } else { Ok(None) };
         };
-        self.greeting.extend_from_slice(&buffer[..count]);
-        let Some((welcome, used)) = Welcome::decode(&self.greeting)? else { return Ok(None) };
         self.greeting.drain(..used);
         let accepted = match welcome {
             Welcome::Accepted(accepted) => accepted,

@@ -7,11 +7,12 @@ use spline_nebd::config::ExportConfig;
 use spline_nebd::confine::{self, Reach};
 use spline_nebd::device::keeper;
 use spline_nebd::doors::Doors;
+use spline_nebd::herald::Herald;
 use spline_nebd::metrics::Families;
+use spline_nebd::porter::{self, desk::Orders, grant::Grant};
 use spline_nebd::{Config, Nebd};
 use spline_process::config::address;
 use spline_process::flags::exit_code;
-use spline_process::ready::{self, PidFile};
 use spline_process::signals::Stop;
 use spline_process::{CommonFlags, environment, metrics};
 use spline_types::VolumeName;
@@ -195,6 +196,11 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         let known = serde_json::from_str(known).context("what the kernel knows")?;
         exports.iter_mut().for_each(|export| export.known = Some(known));
     }
+    let grants = exports.iter().map(Grant::of).collect();
+    let orders = Orders { gateway: config.gateway_socket.clone(), grants, nebd: std::process::id() };
+    // SAFETY: no other thread was started yet.
+    let porter = config.confine.then(|| unsafe { porter::process::start(orders, config.user.as_deref()) });
+    let mut porter = porter.transpose().context("start nebd's porter")?;
     let stop = Stop::install()?;
     let mut doors = exports.iter().map(Doors::take).collect::<anyhow::Result<Vec<_>>>()?;
     let metrics_listen = config.metrics_listen.map(listen_for_scrapers).transpose()?;
@@ -203,11 +209,16 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         doors.iter_mut().for_each(|doors| doors.tell_metrics(address));
     }
     let pid_file = flags.common.prepare_pid_file()?;
+    // SAFETY: no other thread was started yet.
+    let herald = unsafe { Herald::new(pid_file) };
     // From here on this process can reach only what it already has. No other thread was started before, so every thread is confined.
     let reach = Reach {
         removed: doors.iter().flat_map(Doors::files).map(Path::to_owned).collect(),
-        renamed: pid_file.as_ref().map(|file| file.path().to_owned()),
+        renamed: herald.pid_file.clone(),
     };
+    if let Some(porter) = &mut porter {
+        porter.brief(&reach).context("start nebd's porter")?;
+    }
     let confinement = confine::enter(config.user.as_deref(), config.confine, &reach)?;
     let mut registry = Registry::default();
     confinement.register(&mut registry);
@@ -231,7 +242,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         waiter.spawn(move || follow(&volume, nebd, &tell))?;
     }
     drop(tell);
-    tend(&events, parts, pid_file)
+    tend(&events, parts, herald)
 }
 
 fn listen_for_scrapers(address: SocketAddr) -> anyhow::Result<TcpListener> {
@@ -259,15 +270,10 @@ fn follow(volume: &VolumeName, mut nebd: Nebd, tell: &Sender<(VolumeName, Event)
 /// # Errors
 /// Why the last export ended, unless it was stopped. The failure of any other export is only logged, so that the remaining guests keep
 /// their disks.
-fn tend(
-    events: &Receiver<(VolumeName, Event)>,
-    parts: usize,
-    mut pid_file: Option<PidFile>,
-) -> anyhow::Result<()> {
+fn tend(events: &Receiver<(VolumeName, Event)>, parts: usize, mut herald: Herald) -> anyhow::Result<()> {
     let mut undecided = parts;
     let mut alive = parts;
     let mut serving = Vec::new();
-    let mut announced = None;
     let mut last = Ok(());
     for (volume, event) in events {
         match event {
@@ -286,8 +292,8 @@ fn tend(
                 last = result;
             }
         }
-        if undecided == 0 && alive > 0 && announced.is_none() {
-            announced = Some(ready::announce(&serving.join(", "), pid_file.take())?);
+        if undecided == 0 && alive > 0 {
+            herald.announce(&serving.join(", "))?;
         }
     }
     last

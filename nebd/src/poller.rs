@@ -5,15 +5,16 @@ use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Events returned by one wait. The next wait returns the rest.
 const EVENTS_MAX: usize = 128;
 
-/// One epoll instance.
-#[derive(Debug)]
+/// One epoll instance. Its clones are the same instance.
+#[derive(Clone, Debug)]
 pub struct Poller {
-    epoll: OwnedFd,
+    epoll: Arc<OwnedFd>,
 }
 
 impl Poller {
@@ -22,7 +23,7 @@ impl Poller {
     /// # Errors
     /// If there is no descriptor left.
     pub fn new() -> io::Result<Self> {
-        Ok(Self { epoll: epoll::create(CreateFlags::CLOEXEC)? })
+        Ok(Self { epoll: Arc::new(epoll::create(CreateFlags::CLOEXEC)?) })
     }
 
     /// Watches `fd` for `flags`. Its events carry `token`. Closing the last copy of the descriptor ends it.

@@ -3,8 +3,10 @@
 //! Called by [`link`](crate::link) and by the NBD server ([`nbd::receive`](crate::nbd::receive)). Must not know: what the bytes mean.
 
 use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 
 /// Reads from one socket before the others get their turn.
 pub const READS_PER_TURN: usize = 4;
@@ -16,6 +18,19 @@ pub fn widen(socket: BorrowedFd<'_>) {
     if let Err(error) = rustix::net::sockopt::set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES) {
         tracing::debug!(%error, "socket keeps its send buffer");
     }
+}
+
+/// A socket for a link.
+pub(crate) fn unix() -> io::Result<OwnedFd> {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    Ok(net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
+}
+
+/// Connects a link's socket, which never takes time. EAGAIN means that the gateway's backlog is full.
+pub(crate) fn connect(socket: &OwnedFd, gateway: &Path) -> io::Result<()> {
+    net::connect(socket, &SocketAddrUnix::new(gateway)?)?;
+    widen(socket.as_fd());
+    Ok(())
 }
 
 /// The result of a read.

@@ -9,10 +9,10 @@ use crate::takeover::Takeover;
 use anyhow::{Context, bail};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The way in which guests use the volume.
@@ -139,13 +139,13 @@ impl StatusFile {
             std::fs::create_dir_all(parent)?;
         }
         let partial = path.with_extension("json.new");
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(&partial)?;
+        let file = open_plain(File::options().read(true).write(true).create(true), &partial)?;
         if !lock(&file)? {
             bail!(taken);
         }
         // Only the holder of the new file's lock looks at the old file. So of two processes that start at the same time, only one takes
         // it.
-        match File::open(path) {
+        match open_plain(File::options().read(true), path) {
             Ok(old) if !lock(&old)? => {
                 let _ = std::fs::remove_file(&partial);
                 bail!(taken);
@@ -198,11 +198,21 @@ impl Drop for StatusFile {
         let found = std::fs::symlink_metadata(&self.path).map(|file| (file.dev(), file.ino()));
         if let (Ok(ours), Ok(found)) = (ours, found)
             && ours == found
-            && let Err(error) = std::fs::remove_file(&self.path)
+            && let Err(error) = crate::porter::remove_file(&self.path)
         {
             tracing::debug!(path = %self.path.display(), %error, "status file was not removed, it stays empty");
         }
     }
+}
+
+/// Opens a file, unless its name leads to another one. Root starts nebds too, and the directory belongs to nebd's user.
+pub(crate) fn open_plain(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    let strange = || io::Error::other(format!("{} is a link or no regular file, remove it", path.display()));
+    let opened = options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
+    let file =
+        opened.map_err(|error| if error.raw_os_error() == Some(libc::ELOOP) { strange() } else { error })?;
+    let found = file.metadata()?;
+    if found.is_file() && found.nlink() <= 1 { Ok(file) } else { Err(strange()) }
 }
 
 /// Locks the file. Returns false if another process has locked it.
@@ -253,6 +263,23 @@ mod tests {
         }
         drop(file);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn no_link_leads_to_another_file() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = |name| dir.path().join(name);
+        std::fs::create_dir(path("nebd")).expect("creates");
+        for name in ["soft", "hard"] {
+            std::fs::write(path(name), "precious").expect("writes");
+        }
+        std::os::unix::fs::symlink(path("soft"), path("nebd/soft.json.new")).expect("links");
+        std::fs::hard_link(path("hard"), path("nebd/hard.json.new")).expect("links");
+        for name in ["soft", "hard"] {
+            let refused = StatusFile::claim(dir.path(), Kind::Nbd, name).expect_err("refused");
+            assert!(format!("{refused:#}").contains("is a link"), "{refused:#}");
+            assert_eq!(std::fs::read(path(name)).expect("reads"), b"precious");
+        }
     }
 
     #[test]

@@ -5,13 +5,14 @@
 //! cannot take the volume from a later holder. The file is not synced, because no guest outlives its host. Must not know: requests.
 
 use crate::device::Known;
+use crate::status_file::open_plain;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use spline_link::{Accepted, FEATURE_WAITS, Hello, Identity, Mode};
 use spline_types::Epoch;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -51,13 +52,7 @@ impl Takeover {
     /// If the file cannot be made or understood.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let open = || {
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .custom_flags(libc::O_NOFOLLOW)
-                .open(path)?;
+            let file = open_plain(File::options().read(true).write(true).create(true), path)?;
             let text = io::read_to_string((&file).take(FILE_BYTES as u64))?;
             let last: Option<Welcomed> =
                 (!text.is_empty()).then(|| serde_json::from_str(&text)).transpose()?;
@@ -165,7 +160,7 @@ impl Drop for Takeover {
     fn drop(&mut self) {
         // Emptied first, because the user that nebd has become may not be allowed to remove it.
         if self.last().is_none()
-            && let Err(error) = self.file.set_len(0).and_then(|()| std::fs::remove_file(&self.path))
+            && let Err(error) = self.file.set_len(0).and_then(|()| crate::porter::remove_file(&self.path))
         {
             tracing::debug!(path = %self.path.display(), %error, "record of the migration was not removed");
         }

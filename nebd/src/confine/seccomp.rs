@@ -20,6 +20,40 @@ use seccompiler::{
 use std::collections::BTreeMap;
 use std::io;
 
+/// The process that is confined.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part {
+    /// The one that serves guests.
+    Nebd,
+    /// Its [`porter`](crate::porter).
+    Porter,
+}
+
+/// Refused to nebd with any arguments, and left to its porter.
+const PORTER_ONLY: &[libc::c_long] = &[
+    libc::SYS_socket,
+    libc::SYS_bind,
+    libc::SYS_connect,
+    libc::SYS_unlinkat,
+    libc::SYS_renameat2,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_unlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_renameat,
+    // renameat, which libc does not define there.
+    #[cfg(target_arch = "aarch64")]
+    38,
+];
+
+/// Commands of fcntl and of ioctl that choose the process to which a descriptor sends signals. libc does not define them all.
+const F_SETOWN_EX: u64 = 15;
+const FIOSETOWN: u64 = 0x8901;
+const SIOCSPGRP: u64 = 0x8902;
+/// The bits of a socket's type that are not flags.
+const SOCK_TYPE_MASK: u64 = 0xf;
+
 /// Refused with any arguments.
 const NEVER: &[libc::c_long] = &[
     // Other programs and processes.
@@ -35,6 +69,7 @@ const NEVER: &[libc::c_long] = &[
     libc::SYS_pidfd_send_signal,
     libc::SYS_kcmp,
     libc::SYS_kill,
+    libc::SYS_tkill,
     libc::SYS_rt_sigqueueinfo,
     libc::SYS_rt_tgsigqueueinfo,
     // Who we are.
@@ -69,7 +104,8 @@ const NEVER: &[libc::c_long] = &[
     // Files: none can be opened any more, with or without Landlock.
     libc::SYS_openat,
     libc::SYS_openat2,
-    // File operations that Landlock does not control.
+    // File operations that Landlock does not control, or only in later versions.
+    libc::SYS_truncate,
     libc::SYS_fchmod,
     libc::SYS_fchmodat,
     late::FCHMODAT2,
@@ -96,8 +132,6 @@ const NEVER: &[libc::c_long] = &[
     libc::SYS_inotify_init1,
     libc::SYS_quotactl,
     libc::SYS_quotactl_fd,
-    // The network: every socket is bound before.
-    libc::SYS_bind,
     // System calls that open much of the kernel.
     libc::SYS_bpf,
     libc::SYS_perf_event_open,
@@ -150,6 +184,7 @@ const NEVER_HERE: &[libc::c_long] = &[
     libc::SYS_symlink,
     libc::SYS_mknod,
     libc::SYS_mkdir,
+    libc::SYS_rmdir,
     libc::SYS_inotify_init,
     libc::SYS_iopl,
     libc::SYS_ioperm,
@@ -179,23 +214,35 @@ const NEWEST: u32 = late::FILE_SETATTR as u32;
 ///
 /// # Errors
 /// If the kernel has no seccomp, or seccompiler does not support this architecture.
-pub fn install() -> anyhow::Result<()> {
+pub fn install(part: Part) -> anyhow::Result<()> {
     // Not logged, because libraries try new calls regularly, `clone3` for each thread.
     load(&unknown(), 0).context("filter of unknown calls")?;
-    load(&known()?, libc::SECCOMP_FILTER_FLAG_LOG).context("filter of known calls")
+    load(&known(part)?, libc::SECCOMP_FILTER_FLAG_LOG).context("filter of known calls")
 }
 
 /// The filter that returns EPERM for calls that nebd never makes.
-fn known() -> anyhow::Result<BpfProgram> {
+fn known(part: Part) -> anyhow::Result<BpfProgram> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
         NEVER.iter().chain(NEVER_HERE).map(|call| (*call, Vec::new())).collect();
     let executable = || only_if(2, SeccompCmpOp::MaskedEq(libc::PROT_EXEC as u64), libc::PROT_EXEC as u64);
+    let not_unix = || only_if(0, SeccompCmpOp::Ne, libc::AF_UNIX as u64);
+    let of_type = |kind: i32| only_if(1, SeccompCmpOp::MaskedEq(SOCK_TYPE_MASK), kind as u64);
+    let no_stream = || anyhow::Ok(vec![not_unix()?, of_type(libc::SOCK_DGRAM)?, of_type(libc::SOCK_RAW)?]);
+    let connects =
+        |at| only_if(at, SeccompCmpOp::MaskedEq(libc::MSG_FASTOPEN as u64), libc::MSG_FASTOPEN as u64);
+    let command = |command| only_if(1, SeccompCmpOp::Eq, command);
     let conditional = [
-        // Threads, not processes.
-        (libc::SYS_clone, vec![only_if(0, SeccompCmpOp::MaskedEq(libc::CLONE_THREAD as u64), 0)?]),
-        // For connections to the gateway and systemd. NBD's sockets exist already.
-        (libc::SYS_socket, vec![only_if(0, SeccompCmpOp::Ne, libc::AF_UNIX as u64)?]),
-        (libc::SYS_socketpair, vec![only_if(0, SeccompCmpOp::Ne, libc::AF_UNIX as u64)?]),
+        // A datagram socket sends to any address without connect().
+        (libc::SYS_socket, no_stream()?),
+        (libc::SYS_socketpair, no_stream()?),
+        // So does a TCP socket with this flag, and a listener can be made such a socket again.
+        (libc::SYS_sendto, vec![connects(3)?]),
+        (libc::SYS_sendmsg, vec![connects(2)?]),
+        (libc::SYS_sendmmsg, vec![connects(3)?]),
+        // No signals and no limits for other processes of the user: the porter, other nebds.
+        (libc::SYS_tgkill, vec![only_if(0, SeccompCmpOp::Ne, std::process::id().into())?]),
+        (libc::SYS_prlimit64, vec![only_if(0, SeccompCmpOp::Ne, 0)?]),
+        (libc::SYS_fcntl, vec![command(libc::F_SETOWN as u64)?, command(F_SETOWN_EX)?]),
         // The existing rings (`lent/uring.rs`) can be enabled and given other files.
         (libc::SYS_io_uring_register, vec![none_of(1, &REGISTER_LEFT)?]),
         // No new code.
@@ -208,6 +255,8 @@ fn known() -> anyhow::Result<BpfProgram> {
             vec![
                 only_if(1, SeccompCmpOp::Eq, libc::TIOCSTI)?,
                 only_if(1, SeccompCmpOp::Eq, libc::TIOCLINUX)?,
+                command(FIOSETOWN)?,
+                command(SIOCSPGRP)?,
                 // No raw commands to a lent disk, and no reservations.
                 only_if(1, SeccompCmpOp::MaskedEq(0xff00), 0x0000)?,
                 only_if(1, SeccompCmpOp::MaskedEq(0xff00), 0x2200)?,
@@ -218,6 +267,12 @@ fn known() -> anyhow::Result<BpfProgram> {
         ),
     ];
     rules.extend(conditional);
+    if part == Part::Nebd {
+        rules.extend(PORTER_ONLY.iter().map(|call| (*call, Vec::new())));
+        // Threads, not processes.
+        rules
+            .insert(libc::SYS_clone, vec![only_if(0, SeccompCmpOp::MaskedEq(libc::CLONE_THREAD as u64), 0)?]);
+    }
     let arch = std::env::consts::ARCH.try_into()?;
     let refused = SeccompAction::Errno(libc::EPERM as u32);
     Ok(SeccompFilter::new(rules, SeccompAction::Allow, refused, arch)?.try_into()?)

@@ -6,9 +6,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Command;
 
 /// Runs `inside` in a thread that is confined like the process would be. The other threads stay unconfined.
-fn confined<T: Send + 'static>(reach: Reach, inside: impl FnOnce(Confinement) -> T + Send + 'static) -> T {
+fn confined<T: Send + 'static>(inside: impl FnOnce(Confinement) -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
-        let confinement = restrict(&places(&reach)).expect("confines");
+        let confinement = restrict(Part::Nebd, &Places::new()).expect("confines");
         inside(confinement)
     });
     thread.join().expect("what is tried inside goes as expected")
@@ -24,7 +24,7 @@ fn call(number: libc::c_long, arguments: [libc::c_long; 3]) -> Errno {
 
 #[test]
 fn both_layers_hold_on_this_kernel() {
-    let confinement = confined(Reach::default(), |confinement| {
+    let confinement = confined(|confinement| {
         let status = std::fs::read_to_string("/proc/thread-self/status");
         assert_eq!(status.expect_err("out of reach").kind(), ErrorKind::PermissionDenied);
         assert!(rustix::thread::no_new_privs().expect("answers"));
@@ -43,7 +43,7 @@ fn both_layers_hold_on_this_kernel() {
 #[test]
 fn each_layer_alone_opens_no_file() {
     let landlock = || assert_ne!(shut_files(&Places::new()).expect("restricts"), RulesetStatus::NotEnforced);
-    let seccomp = || seccomp::install().expect("restricts");
+    let seccomp = || seccomp::install(Part::Nebd).expect("restricts");
     let layers: [(fn(), Errno); 2] = [(landlock, Errno::ACCESS), (seccomp, Errno::PERM)];
     for (restrict, expected) in layers {
         let thread = std::thread::spawn(move || {
@@ -63,7 +63,7 @@ fn files_are_out_of_reach() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let file = dir.path().join("file");
     std::fs::write(&file, "x").expect("writes");
-    confined(Reach::default(), move |_| {
+    confined(move |_| {
         let denied = |result: std::io::Result<()>| {
             assert_eq!(result.expect_err("denied").kind(), ErrorKind::PermissionDenied);
         };
@@ -81,30 +81,52 @@ fn files_are_out_of_reach() {
     });
 }
 
+/// Runs `inside` in a thread that is confined as on a kernel without Landlock.
+fn by_seccomp_alone(inside: impl FnOnce() + Send) {
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            rustix::thread::set_no_new_privs(true).expect("renounces");
+            seccomp::install(Part::Nebd).expect("restricts");
+            inside();
+        });
+    });
+}
+
 #[test]
-fn its_own_files_are_removed_and_renamed_and_nothing_more() {
+fn the_files_of_other_nebds_stay_as_they_are() {
+    use rustix::fs::{AtFlags, CWD, RenameFlags, renameat, renameat_with, unlinkat};
     let dir = tempfile::tempdir().expect("temporary directory");
-    let other = tempfile::tempdir().expect("temporary directory");
-    let path = |name: &str| dir.path().join(name);
-    for name in ["own.sock", "pid.new"] {
-        std::fs::write(path(name), "x").expect("writes");
-    }
-    std::fs::write(other.path().join("pid.new"), "x").expect("writes");
-    let reach = Reach { removed: vec![path("own.sock")], renamed: Some(other.path().join("pid")) };
-    let (dir, other) = (dir.path().to_owned(), other.path().to_owned());
-    confined(reach, move |_| {
-        std::fs::remove_file(dir.join("own.sock")).expect("removes");
-        std::fs::rename(other.join("pid.new"), other.join("pid")).expect("renames");
-        std::fs::remove_file(other.join("pid")).expect("removes");
-        let refused = std::fs::rename(dir.join("pid.new"), dir.join("pid")).expect_err("not there");
-        assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
-        assert!(std::fs::write(other.join("pid"), "y").is_err(), "no file is written");
+    let [own, other] = ["own.sock", "other.sock"].map(|name| dir.path().join(name));
+    let _listeners = [&own, &other].map(|path| UnixListener::bind(path).expect("binds"));
+    by_seccomp_alone(|| {
+        for refused in
+            [std::fs::remove_file(&other), std::fs::rename(&own, &other), std::fs::remove_dir(&dir)]
+        {
+            assert_eq!(refused.expect_err("refused").kind(), ErrorKind::PermissionDenied);
+        }
+        assert_eq!(unlinkat(CWD, &other, AtFlags::empty()), Err(Errno::PERM));
+        assert_eq!(renameat(CWD, &own, CWD, &other), Err(Errno::PERM));
+        assert_eq!(renameat_with(CWD, &own, CWD, &other, RenameFlags::EXCHANGE), Err(Errno::PERM));
+        assert_eq!(call(libc::SYS_truncate, [0; 3]), Errno::PERM);
+    });
+}
+
+#[test]
+fn no_other_process_gets_a_signal_or_a_limit() {
+    // No process has this number, and no descriptor.
+    let none = i32::MAX.into();
+    by_seccomp_alone(|| {
+        assert_eq!(call(libc::SYS_tkill, [none, 0, 0]), Errno::PERM);
+        assert_eq!(call(libc::SYS_tgkill, [none, none, 0]), Errno::PERM);
+        assert_eq!(call(libc::SYS_tgkill, [std::process::id().into(), none, 0]), Errno::SRCH, "for abort()");
+        assert_eq!(call(libc::SYS_prlimit64, [none, 0, 0]), Errno::PERM);
+        assert_eq!(call(libc::SYS_fcntl, [none, libc::F_SETOWN.into(), none]), Errno::PERM);
     });
 }
 
 #[test]
 fn no_program_and_no_process_is_started_or_touched() {
-    confined(Reach::default(), |_| {
+    confined(|_| {
         let started = Command::new("/bin/true").spawn().expect_err("refused");
         assert_eq!(started.kind(), ErrorKind::PermissionDenied);
         assert_eq!(call(libc::SYS_execve, [0; 3]), Errno::PERM);
@@ -122,40 +144,40 @@ fn no_program_and_no_process_is_started_or_touched() {
 }
 
 #[test]
-fn only_unix_sockets_are_made_and_none_is_bound() {
+fn no_socket_is_reached_in_any_way() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let path = dir.path().join("gateway.sock");
-    let first = UnixListener::bind(&path).expect("binds");
+    let _gateway = UnixListener::bind(&path).expect("binds");
+    let server = std::net::TcpListener::bind("127.0.0.1:0").expect("binds");
+    let (port, path) = (server.local_addr().expect("bound"), SocketAddrUnix::new(&path).expect("fits"));
     let bound = crate::listener::Listener::tcp("127.0.0.1:0".parse().expect("an address")).expect("binds");
-    let again = path.clone();
-    // Another gateway replaces the first: its socket is a new file under the old name.
-    std::fs::remove_file(&path).expect("removes");
-    let second = UnixListener::bind(&path).expect("binds");
-    drop(first);
-    let hidden = SocketAddrUnix::new_abstract_name(path.as_os_str().as_encoded_bytes()).expect("fits");
-    let abstract_one = net::socket(AddressFamily::UNIX, SocketType::STREAM, None).expect("creates");
-    net::bind(&abstract_one, &hidden).expect("binds");
-    net::listen(&abstract_one, 1).expect("listens");
-    confined(Reach::default(), move |_| {
-        UnixStream::connect(&again).expect("the gateway is within reach");
-        let socket = net::socket(AddressFamily::UNIX, SocketType::STREAM, None).expect("creates");
-        assert_eq!(net::connect(&socket, &hidden), Err(Errno::PERM), "it is no file");
-        for family in
-            [AddressFamily::INET, AddressFamily::INET6, AddressFamily::NETLINK, AddressFamily::VSOCK]
+    let unused = crate::socket::unix().expect("creates");
+    by_seccomp_alone(|| {
+        for family in [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6, AddressFamily::NETLINK]
         {
-            let refused = net::socket(family, SocketType::STREAM, None).expect_err("refused");
-            assert_eq!(refused, Errno::PERM, "{family:?}");
+            assert_eq!(net::socket(family, SocketType::STREAM, None).err(), Some(Errno::PERM), "{family:?}");
         }
-        assert!(UnixListener::bind(again.with_extension("new")).is_err());
+        for kind in [SocketType::DGRAM, SocketType::RAW] {
+            let pair = net::socketpair(AddressFamily::UNIX, kind, net::SocketFlags::CLOEXEC, None);
+            assert_eq!(pair.err(), Some(Errno::PERM), "{kind:?}");
+        }
+        assert_eq!(net::bind(&unused, &path), Err(Errno::PERM));
+        assert_eq!(net::connect(&unused, &path), Err(Errno::PERM));
+        assert_eq!(net::sendto(&unused, b"x", net::SendFlags::empty(), &path), Err(Errno::OPNOTSUPP));
+        assert_eq!(net::connect(bound.socket(), &port), Err(Errno::PERM));
+        let connects = net::SendFlags::from_bits_retain(libc::MSG_FASTOPEN as u32);
+        assert_eq!(net::sendto(bound.socket(), b"x", connects, &port), Err(Errno::PERM));
+        let sent = net::sendmsg_addr(bound.socket(), &port, &[], &mut Default::default(), connects);
+        assert_eq!(sent, Err(Errno::PERM));
+        assert_eq!(net::sendmmsg(bound.socket(), &mut [], connects), Err(Errno::PERM));
         bound.open().expect("a socket that is bound is opened");
         assert!(bound.accept().expect("accepts").is_none());
     });
-    second.accept().expect("it has connected");
 }
 
 #[test]
 fn what_serving_takes_still_works() {
-    confined(Reach::default(), |_| {
+    confined(|_| {
         let memory =
             rustix::fs::memfd_create("guest", rustix::fs::MemfdFlags::ALLOW_SEALING).expect("creates");
         rustix::fs::ftruncate(&memory, 1 << 20).expect("grows");

@@ -4,6 +4,7 @@
 //! names that the machine has.
 
 use anyhow::{Context, ensure};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 use std::ffi::{CStr, CString};
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
@@ -77,20 +78,21 @@ impl Account {
     /// If this process runs neither as root nor as that user.
     pub fn check(&self) -> anyhow::Result<()> {
         let name = CStr::to_string_lossy(&self.name);
+        let may_change = || capabilities(None).is_ok_and(|has| has.effective.contains(CapabilitySet::SETUID));
         ensure!(
-            self.is_current() || rustix::process::geteuid().is_root(),
+            self.is_current() || rustix::process::geteuid().is_root() || may_change(),
             "only root can become another user, start as root or as that user: user={name}"
         );
         Ok(())
     }
 
-    /// Makes this process run as the user, with the user's groups. There is no way back.
+    /// Makes this process run as the user, with the user's groups and no capabilities. There is no way back.
     ///
     /// # Errors
     /// If this process runs neither as root nor as that user.
     pub fn become_it(&self) -> anyhow::Result<()> {
         if self.is_current() {
-            return Ok(());
+            return self.give_up_capabilities();
         }
         self.check()?;
         let name = CStr::to_string_lossy(&self.name);
@@ -102,9 +104,21 @@ impl Account {
         check(unsafe { libc::setgid(self.gid) }).with_context(|| format!("take the group of user={name}"))?;
         // SAFETY: as above.
         check(unsafe { libc::setuid(self.uid) }).with_context(|| format!("become user={name}"))?;
+        self.give_up_capabilities()?;
         // SAFETY: as above.
-        ensure!(unsafe { libc::setuid(0) } != 0, "root was not given up, this is a defect: user={name}");
+        let has_root = unsafe { libc::setuid(0) } == 0;
+        ensure!(self.uid == 0 || !has_root, "root was not given up, this is a defect: user={name}");
         Ok(())
+    }
+
+    /// The kernel takes them only from a process that was root. The unit of a device gives them to another user, for the keeper.
+    fn give_up_capabilities(&self) -> anyhow::Result<()> {
+        if self.uid == 0 || capabilities(None)?.permitted.is_empty() {
+            return Ok(());
+        }
+        let none = CapabilitySet::empty();
+        set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
+            .context("give up capabilities")
     }
 
     fn is_current(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The keeper: the process that stays root for one device.
+//! The keeper: the process that keeps its privileges for one device.
 //!
 //! Started instead of nebd by `main`, if the config has an `nbd_device`. Starts nebd with its own flags, and again whenever that dies.
 //! Must not know: the gateway, the protocol on the device's socket. It trusts nothing that nebd says: whatever nebd asks affects only this

@@ -1,7 +1,7 @@
 //! The protocol between nebd and gateway, over one unix stream socket.
 //!
-//! Used by nebd's `link` and the gateway's `link`. Codecs are pure: bytes in, bytes out, without a clock or tokio. Three modules need the
-//! kernel: [`memory`], [`ring::shared`] and [`passing`].
+//! Used by nebd's `link` and the gateway's `link`. Codecs are pure: bytes in, bytes out, without a clock or tokio. Four modules need the
+//! kernel: [`memory`], [`ring::shared`], [`passing`] and [`sender`].
 //!
 //! A connection starts with one [`Hello`] from nebd and one [`Welcome`] from the gateway. If the hello was accepted, both sides then send
 //! frames, each a [`Header`] of 48 bytes and its payload:
@@ -45,6 +45,7 @@ pub mod loan;
 pub mod memory;
 pub mod passing;
 pub mod ring;
+pub mod sender;
 pub mod version;
 pub mod welcome;
 

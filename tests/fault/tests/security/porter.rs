@@ -1,0 +1,92 @@
+//! nebd's porter as a process: it is confined, it is replaced when it dies, and it ends with its nebd. Tests in nebd show what it refuses.
+
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::{Export, Rig, wait_until};
+
+const SIZE: u64 = 16 << 20;
+const BLOCK: [u8; 4096] = [7; 4096];
+
+fn status(process: u32) -> String {
+    std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default()
+}
+
+fn lives(process: u32) -> bool {
+    status(process).lines().any(|line| line.starts_with("State:") && !line.contains(['Z', 'X']))
+}
+
+fn child_of(process: u32) -> anyhow::Result<u32> {
+    wait_until("a child", RECOVERY_LIMIT, || {
+        let children = std::fs::read_to_string(format!("/proc/{process}/task/{process}/children"))?;
+        Ok(children.split_whitespace().flat_map(str::parse).find(|child| lives(*child)))
+    })
+}
+
+/// The first porter of an export, and its deputy.
+fn porters(export: &Export) -> anyhow::Result<[u32; 2]> {
+    let porter = child_of(export.nebd.id().context("runs")?)?;
+    Ok([porter, child_of(porter)?])
+}
+
+fn send(process: u32, signal: Signal) -> anyhow::Result<()> {
+    Ok(kill_process(Pid::from_raw(process.try_into()?).context("a process")?, signal)?)
+}
+
+fn ends(process: u32) -> anyhow::Result<()> {
+    wait_until("a porter to end", RECOVERY_LIMIT, || Ok((!lives(process)).then_some(())))
+}
+
+fn kill(process: u32) -> anyhow::Result<()> {
+    send(process, Signal::KILL).and_then(|()| ends(process))
+}
+
+#[test]
+fn a_client_keeps_its_disk_when_porters_die_and_none_outlives_a_killed_nebd() -> anyhow::Result<()> {
+    let mut rig = Rig::file_unlent()?;
+    let mut export = rig.serve("disk", SIZE)?;
+    let mut client = Connection::open(&export.socket, "", RECOVERY_LIMIT)?;
+    client.succeed(Kind::Write, 0, 4096, &BLOCK)?;
+    let [mut porter, deputy] = porters(&export)?;
+    kill(deputy)?;
+    for _ in 0..2 {
+        let deputy = child_of(porter)?;
+        kill(std::mem::replace(&mut porter, deputy))?;
+        rig.gateway_mut().restart()?;
+        ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == BLOCK);
+    }
+    ensure!(export.nebd.log()?.contains("its deputy continues"));
+    ensure!(status(porter).contains("Seccomp:\t2"), "{}", status(porter));
+    let deputy = child_of(porter)?;
+    export.nebd.kill9()?;
+    ends(porter).and_then(|()| ends(deputy))
+}
+
+#[test]
+fn a_stop_of_all_its_processes_leaves_nothing() -> anyhow::Result<()> {
+    let rig = Rig::file()?;
+    let mut export = rig.serve("disk", SIZE)?;
+    let porters = porters(&export)?;
+    for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
+        porters.iter().try_for_each(|porter| send(*porter, signal))?;
+    }
+    ensure!(export.nebd.terminate(RECOVERY_LIMIT)?.success());
+    ensure!(!export.socket.exists() && !porters.into_iter().any(lives));
+    ensure!(!export.nebd.log()?.contains("has died"), "{}", export.nebd.log_tail());
+    Ok(())
+}
+
+#[test]
+fn a_nebd_without_any_porter_serves_until_it_needs_one_and_then_makes_way() -> anyhow::Result<()> {
+    let mut rig = Rig::file_unlent()?;
+    let mut export = rig.serve("disk", SIZE)?;
+    let [porter, deputy] = porters(&export)?;
+    send(porter, Signal::STOP)?;
+    kill(deputy).and_then(|()| kill(porter))?;
+    Connection::open(&export.socket, "", RECOVERY_LIMIT)?.succeed(Kind::Write, 0, 4096, &BLOCK)?;
+    rig.gateway_mut().restart()?;
+    ensure!(export.nebd.wait_for_end(RECOVERY_LIMIT)?.code() == Some(1));
+    ensure!(export.nebd.log()?.contains("only a new nebd can reach the gateway"));
+    Ok(())
+}
