@@ -56,7 +56,7 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if self.is_ours()
-            && let Err(error) = std::fs::remove_file(&self.path)
+            && let Err(error) = crate::porter::remove_file(&self.path)
         {
             tracing::debug!(path = %self.path.display(), %error, "socket file was not removed, the next start replaces it");
         }

@@ -133,7 +133,12 @@ pub(super) async fn greet(stream: &mut UnixStream, socket: &Arc<OwnedFd>, links:
 
 /// The process at the other end of a link, see [`Access::process`].
 pub(super) fn process_of(stream: &UnixStream) -> Option<i32> {
-    stream.peer_cred().ok()?.pid().filter(|process| *process > 0)
+    stream
+        .peer_cred()
+        .ok()?
+        .pid()
+        .filter(|process| *process > 0)
+        .map(|peer| spline_link::sender::of(stream.as_fd(), peer))
 }
 
 /// How nebd has borrowed the volume's file.

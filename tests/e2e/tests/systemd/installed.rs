@@ -5,18 +5,15 @@ use anyhow::{Context, ensure};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const UNITS: [&str; 8] = [
-    "spline-gateway.socket",
-    "spline-gateway.service",
-    "spline-nebd@vm.service",
-    "spline-export@disk0.nbd.service",
-    "spline-chunkserver@disk0.service",
-    "spline-mds.service",
-    "spline-worker.service",
-    "spline.target",
-];
 /// Highest accepted score of `systemd-analyze security` for each service. The tool calls this "OK".
 const EXPOSURE_MAX: f64 = 3.0;
+
+/// Every unit in `systemd/`, and an instance of each template.
+fn units() -> anyhow::Result<Vec<String>> {
+    let names = files(&host::repository().join("systemd"))?.into_iter();
+    let names = names.map(|path| path.to_string_lossy().replace("@.", "@one."));
+    Ok(names.filter(|name| name.starts_with("spline")).collect())
+}
 
 /// All files below `root`, relative to it.
 fn files(root: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
@@ -57,10 +54,12 @@ fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else
 #[test]
 fn the_units_are_right_and_confined() -> anyhow::Result<()> {
     let machine = host::installed()?;
+    let units = units()?;
+    ensure!(units.iter().any(|unit| unit == GATEWAY), "{units:?}");
     let said =
-        machine.run("sh", &["-c", &format!("systemd-analyze --man=no verify {} 2>&1", UNITS.join(" "))])?;
+        machine.run("sh", &["-c", &format!("systemd-analyze --man=no verify {} 2>&1", units.join(" "))])?;
     ensure!(said.trim().is_empty(), "{said}");
-    for unit in UNITS.iter().filter(|unit| unit.ends_with(".service")) {
+    for unit in units.iter().filter(|unit| unit.ends_with(".service")) {
         let said = machine.run("systemd-analyze", &["--no-pager", "security", unit])?;
         let overall =
             said.lines().find_map(|line| line.split_once("exposure level for ")).context("a summary")?;
@@ -92,6 +91,7 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
         ("/run/spline/nebd/second.vhost.sock", "spline-nebd:spline-nebd 660"),
         ("/etc/spline/worker.toml", "root:root 600"),
         ("/var/lib/spline/images", "spline:spline 750"),
+        ("/var/lib/spline/trust", "spline:spline 755"),
     ] {
         let found = machine.run("stat", &["--format=%U:%G %a", path])?;
         ensure!(found.trim() == wanted, "path={path} found={found} wanted={wanted}");
@@ -100,6 +100,12 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
         let process = format!("/proc/{}", host::main_pid(&machine, unit)?);
         let found = machine.run("stat", &["--format=%U", &process])?;
         ensure!(found.trim() == wanted, "unit={unit} user={found}");
+        // Within its unit, the gateway may renew the host's key, and nebd does not even see it.
+        let right = if unit == GATEWAY { "-w" } else { "! -x" };
+        let test = format!(
+            "nsenter --mount={process}/ns/mnt setpriv --reuid={wanted} test {right} /var/lib/spline/trust"
+        );
+        machine.run("sh", &["-c", &test])?;
     }
     // nebd also confines itself, which the unit must allow.
     let journal = machine.journal(NEBD)?;

@@ -1,3 +1,5 @@
 //! Who may connect to a cluster, and what they may do.
 
 mod plain_nbd;
+
+mod porter;

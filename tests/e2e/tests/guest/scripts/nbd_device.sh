@@ -44,7 +44,7 @@ writer=$!
 while read -r word rest; do
 	case $word in
 	nebd)
-		kill -9 "$(pgrep -f -- --kept)"
+		kill -9 "$(pgrep --oldest -f -- --kept)"
 		echo "killed nebd"
 		;;
 	gateway)
@@ -78,6 +78,6 @@ e2fsck -fp "$device" >/run/fsck || { cat /run/fsck; echo "failed: a broken file 
 spline nbd unmap $volume >/run/said 2>&1 || { cat /run/said; echo "failed: unmap"; }
 [ ! -e "/sys/block/${device#/dev/}/pid" ] || echo "failed: still mapped"
 [ "$(cat "/sys/block/${device#/dev/}/queue/io_timeout")" = 30000 ] || echo "failed: the next user gets another timer"
-until_true sh -c '! pgrep spline-nebd'
+until_true sh -c '! pgrep spline-nebd && ! pgrep --runstates S,R spline-porter'
 fails spline nbd unmap $volume
 echo unmapped
