@@ -14,7 +14,11 @@ const TCP_CONNECTED: &str = "01";
 
 /// Clients that are connected to `export` now.
 pub fn count(export: &ExportStatus) -> usize {
-    let read = |name| std::fs::read_to_string(Path::new("/proc/net").join(name)).unwrap_or_default();
+    // The names of other programs' sockets may hold any bytes.
+    let read = |name| {
+        String::from_utf8_lossy(&std::fs::read(Path::new("/proc/net").join(name)).unwrap_or_default())
+            .into_owned()
+    };
     let addresses: Vec<NbdAddress> = match export.kind {
         Kind::Nbd => export.nbd_addresses().collect(),
         // The kernel's, which is no client that could notice.
@@ -71,7 +75,9 @@ fn in_hexadecimal(address: SocketAddr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::ffi::OsStr;
     use std::net::{TcpListener, TcpStream};
+    use std::os::unix::ffi::OsStrExt;
     use std::os::unix::net::{UnixListener, UnixStream};
 
     fn export(kind: Kind, socket: String) -> ExportStatus {
@@ -91,6 +97,9 @@ mod tests {
         let _client = UnixStream::connect(&path).expect("connects");
         let _accepted = listener.accept().expect("accepts");
         assert_eq!((count(&nbd), count(&device)), (1, 1));
+        let other = UnixListener::bind(dir.path().join(OsStr::from_bytes(b"caf\xe9"))).expect("binds");
+        assert_eq!(count(&nbd), 1, "the name of another socket is not UTF-8");
+        drop(other);
         for any in ["127.0.0.1:0", "[::1]:0"] {
             // A machine may have no IPv6.
             let Ok(listener) = TcpListener::bind(any) else { continue };
