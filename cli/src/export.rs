@@ -15,7 +15,7 @@ use crate::nebd::status::{self, ExportStatus, Kind};
 use crate::nebd::{self, LOOK_EVERY, Listen, NebdSpec, Reach};
 use crate::output::table;
 use anyhow::{Context, bail, ensure};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, flock};
 use serde::Serialize;
 use spline_process::signals::Stop;
 use std::fs::File;
@@ -314,6 +314,11 @@ pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Re
             "the export's process has other exports too, stop the process yourself: pid={pid} other={}",
             shared.map(|other| other.volume).unwrap_or_default()
         );
+        ensure!(
+            status::names_its_holder(&export),
+            "the status file names a process that does not hold it, find its nebd with lslocks and stop that: pid={pid} path={}",
+            export.file.display()
+        );
         clients = clients::count(&export);
         nebd::stop(pid, STOP_LIMIT, || !nebd::is_alive(pid))
             .with_context(|| format!("can not stop nebd: pid={pid}"))?;
@@ -329,10 +334,15 @@ pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Re
 
 /// Removes the socket of a killed nebd, unless somebody listens there again. It does no harm if it stays.
 fn forget_socket(path: &Path) {
-    if let Err(error) = UnixStream::connect(path)
+    // A nebd has chosen the path. The directory is opened once, so that it is the same for the check and the removal.
+    if let (Some(dir), Some(name)) = (path.parent(), path.file_name())
+        && let Ok(dir) = rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+        && let Ok(found) = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)
+        && FileType::from_raw_mode(found.st_mode) == FileType::Socket
+        && let Err(error) = UnixStream::connect(path)
         && error.kind() == ErrorKind::ConnectionRefused
     {
-        let _ = std::fs::remove_file(path);
+        let _ = rustix::fs::unlinkat(&dir, name, AtFlags::empty());
     }
 }
 

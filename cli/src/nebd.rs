@@ -10,6 +10,7 @@ pub mod status;
 
 use crate::nbd_client::NbdAddress;
 use anyhow::{Context, bail};
+use rustix::fs::{Mode, OFlags};
 use spline_nbd_device::Device;
 use spline_process::listening::is_listened_on;
 use status::{ExportStatus, Kind};
@@ -17,7 +18,6 @@ use std::fmt;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -141,7 +141,9 @@ impl NebdSpec {
     /// # Errors
     /// If this user may not write to it.
     pub fn open_log(&self) -> anyhow::Result<File> {
-        let log = File::options().create(true).append(true).mode(LOG_MODE).open(&self.log);
+        // Every nebd may write to the directory, so this follows no link and waits for no pipe.
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let log = rustix::fs::open(&self.log, flags | OFlags::CLOEXEC, Mode::from(LOG_MODE)).map(File::from);
         log.with_context(|| format!("can not write the log of nebd: path={}", self.log.display()))
     }
 

@@ -1,6 +1,8 @@
 use super::*;
 use crate::nebd::VhostDevice;
+use rustix::fs::CWD;
 use std::os::unix::fs::FileExt;
+use std::process::{Command, Stdio};
 
 fn spec(listen: Listen) -> NebdSpec {
     NebdSpec {
@@ -95,4 +97,51 @@ fn an_export_that_is_just_starting_is_waited_for() {
         let export = waiting.join().expect("ends").expect("serves").expect("is found");
         assert_eq!(export.sockets, ["nbd://127.0.0.1:7"]);
     });
+}
+
+/// A runtime directory with this status of the volume `a`, and its file.
+fn left(status: &ExportStatus) -> (tempfile::TempDir, File) {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    std::fs::create_dir(dir.path().join("nebd")).expect("makes");
+    let file = File::create(dir.path().join("nebd/a.vhost.json")).expect("creates");
+    serde_json::to_writer(&file, status).expect("writes");
+    (dir, file)
+}
+
+#[test]
+fn a_status_file_gets_only_a_dead_socket_removed() {
+    let other = tempfile::tempdir().expect("temporary directory");
+    let [image, socket] = ["image", "socket"].map(|name| other.path().join(name));
+    std::fs::write(&image, "data").expect("writes");
+    rustix::fs::mknodat(CWD, &socket, FileType::Socket, Mode::RWXU, 0).expect("makes");
+    for (path, stays) in [(image, true), (socket, false)] {
+        let (dir, _file) = left(&found(Kind::Vhost, &path.to_string_lossy()));
+        remove(Kind::Vhost, "a", dir.path()).expect("removes");
+        assert_eq!(path.exists(), stays, "{path:?}");
+    }
+}
+
+#[test]
+fn a_status_file_gets_no_other_process_stopped() {
+    let mut other = Command::new("cat").stdin(Stdio::piped()).spawn().expect("starts");
+    let (dir, file) = left(&ExportStatus { pid: other.id(), sockets: Vec::new(), ..found(Kind::Vhost, "") });
+    flock(&file, FlockOperation::NonBlockingLockExclusive).expect("locks");
+    let refused = remove(Kind::Vhost, "a", dir.path()).err();
+    assert!(other.wait().expect("ends").success(), "it got a signal");
+    assert!(refused.expect("is refused").to_string().contains("does not hold"));
+}
+
+#[test]
+fn links_and_pipes_are_neither_status_files_nor_logs() {
+    let (dir, _file) = left(&found(Kind::Vhost, ""));
+    let [link, pipe] = ["link.json", "pipe.json"].map(|name| dir.path().join("nebd").join(name));
+    std::os::unix::fs::symlink("a.vhost.json", &link).expect("links");
+    let listed = || status::read_every(dir.path()).expect("reads").len();
+    assert_eq!(listed(), 1);
+    rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).expect("makes");
+    assert_eq!(listed(), 1);
+    assert!(!status::is_starting(dir.path(), Kind::Nbd, "pipe"));
+    for log in [link, pipe] {
+        NebdSpec { log, ..spec(Listen::Nbd(NbdAddress::Unix("/a".into()))) }.open_log().expect_err("no file");
+    }
 }

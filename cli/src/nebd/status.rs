@@ -5,11 +5,18 @@
 
 use crate::nbd_client::NbdAddress;
 use anyhow::Context;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
+use std::io::Read;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+/// Most bytes that are read of a status file: a hundred times its usual size.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+/// How often `/proc/locks` is searched. It skips lines if other locks end while it is read.
+const LOCK_SEARCHES: usize = 5;
 
 /// The kind of an export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -140,8 +147,8 @@ pub fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStat
             continue;
         }
         // The file was removed in the meantime, because its nebd has ended.
-        let Ok(mut file) = File::open(&path) else { continue };
-        let text = std::io::read_to_string(&mut file).unwrap_or_default();
+        let Ok(file) = open(&path) else { continue };
+        let text = std::io::read_to_string((&file).take(FILE_BYTES_MAX)).unwrap_or_default();
         if text.is_empty() {
             continue;
         }
@@ -200,7 +207,7 @@ pub fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Resu
 
 /// Whether a nebd has locked the status file of an export that does not serve yet, because it waits for its gateway or for the volume.
 pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
-    File::open(path(runtime_dir, kind, volume))
+    open(&path(runtime_dir, kind, volume))
         .is_ok_and(|file| file.metadata().is_ok_and(|status| status.len() == 0) && is_locked(&file))
 }
 
@@ -209,12 +216,31 @@ pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
 /// # Errors
 /// Those of the file system.
 pub fn forget(export: &ExportStatus) -> std::io::Result<()> {
-    let removed = match File::open(&export.file) {
+    let removed = match open(&export.file) {
         Ok(file) if is_locked(&file) => Ok(()),
         Ok(_) => std::fs::remove_file(&export.file),
         Err(error) => Err(error),
     };
     removed.or_else(|error| if error.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Every nebd may write to the directory, so this follows no link and waits for no pipe.
+fn open(path: &Path) -> std::io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
+/// Whether the kernel confirms that the process which the file names has locked it. A block device's file names its keeper instead.
+pub fn names_its_holder(export: &ExportStatus) -> bool {
+    let Ok(file) = export.file.symlink_metadata() else { return false };
+    // Without the device, for which btrfs and overlayfs have two numbers.
+    let (pid, inode) = (export.pid.to_string(), format!(":{}", file.ino()));
+    let is_its_lock = |line: &str| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        matches!(fields[..], [_, "FLOCK", _, "WRITE", holder, at, ..] if holder == pid && at.ends_with(&inode))
+    };
+    (0..LOCK_SEARCHES)
+        .any(|_| std::fs::read_to_string("/proc/locks").is_ok_and(|locks| locks.lines().any(is_its_lock)))
 }
 
 /// Whether the nebd that wrote the file is running. Its process id is not enough, because ids are reused.
