@@ -186,7 +186,7 @@ sub plugindata (@) {
 sub properties (@) {
     return {
         'spline-mds' => {
-            description => 'Metadata servers of Spline, as HOST:PORT, separated by commas. Default: that of this node.',
+            description => 'Metadata servers of Spline, as HOST:PORT, separated by commas. Default: those that this node knows.',
             type => 'string',
             pattern => '\S+',
         },
