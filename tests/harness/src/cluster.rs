@@ -509,7 +509,12 @@ pub struct Server {
 /// If there is no such binary, or the file can not be written.
 pub fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::Result<Process> {
     let file = dir.join(format!("{name}.toml"));
-    std::fs::write(&file, text)?;
+    // A server that listens beyond loopback has keys, which must not land in the machine's own directory.
+    let has_keys = !crate::network::ADDRESS.get().is_loopback()
+        && !text.contains("trust_dir")
+        && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker"].contains(&binary);
+    let keys = if has_keys { format!("trust_dir = {:?}\n", dir.join("trust")) } else { String::new() };
+    std::fs::write(&file, keys + text)?;
     Ok(Process::new(name, binaries::find(binary)?, vec!["--config".into(), file.into()], dir))
 }
 

@@ -51,6 +51,18 @@ impl Host {
         Self::start(cluster.dir(), name, &format!("mds = [\"{}\"]\n{more}", cluster.mds_address()))
     }
 
+    /// Lets the host `name` join a cluster. Call it in the cluster's namespace, before [`Host::of`] in the host's.
+    ///
+    /// # Errors
+    /// Why it has not joined.
+    pub fn join(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+        let invited =
+            wait_until("a token", START_LIMIT, || cluster.spline(&["host", "add", name]).map(Some))?;
+        let token = invited[0]["token"].as_str().context("no token")?;
+        let mut join = cluster.command(&["join", &cluster.mds_address().to_string(), token])?;
+        tool::run(join.env("SPLINE_TRUST_DIR", cluster.dir().join(name).join("trust"))).map(drop)
+    }
+
     /// Kills the gateway if it runs, starts it, and waits until it listens.
     ///
     /// # Errors

@@ -45,6 +45,7 @@ impl Stage {
             format!("file_roots = [{dir:?}]\n[[shared_files]]\npath = {dir:?}\nrecords = {records:?}\n");
         let site = |name, number| {
             let network = switch.attach(number)?;
+            Host::join(cluster, name)?;
             let host = network.within(|| Host::of(cluster, name, &files))?;
             anyhow::Ok(Site { host, network })
         };
