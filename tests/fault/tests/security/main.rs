@@ -2,4 +2,5 @@
 
 mod plain_nbd;
 
+mod hosts;
 mod porter;

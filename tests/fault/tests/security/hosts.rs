@@ -1,0 +1,148 @@
+//! The life of a cluster's trust on several hosts, while a client writes. It gets no error, and the history checker judges its reads.
+
+mod stage;
+
+use anyhow::{Context, Result, ensure};
+use spline_fault::workload::{RECOVERY_LIMIT, verify};
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::{Tool, wait_until};
+use stage::{GUESTS, Host, Stage, VOLUME};
+use std::path::PathBuf;
+
+/// Requests after which the load counts as served.
+const SOME: u64 = 30;
+const LOOK: &[&str] = &["volume", "ls"];
+
+/// Listens at the host's network card, and prints whether a long run of the letter Q was among the first 200,000 bytes.
+const LISTEN: &str = "
+import socket
+card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+card.bind(('eth0', 0))
+heard = b''
+while len(heard) < 200000:
+    heard += card.recv(70000)
+print(b'Q' * 256 in heard)";
+
+fn played(play: impl FnOnce(&mut Stage) -> Result<()>) -> Result<()> {
+    let mut stage = Stage::new()?;
+    play(&mut stage).with_context(|| stage.logs())
+}
+
+/// Whether what a client writes can be read on the network.
+fn is_readable(host: &Host, client: &mut Connection) -> Result<bool> {
+    let network = &host.network;
+    std::thread::scope(|scope| {
+        let heard = scope.spawn(|| network.within(|| Tool::new("python3").args(["-c", LISTEN]).run()));
+        while !heard.is_finished() {
+            client.succeed(Kind::Write, 512 << 20, 16384, &[b'Q'; 16384])?;
+        }
+        Ok(heard.join().expect("no panic")?.trim() == "True")
+    })
+}
+
+#[test]
+fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
+    played(|stage| {
+        stage.start(0, None)?;
+        stage.until_done(&["cluster", "upgrade"])?;
+        stage.hosts[1].is_refused(LOOK, "join")?;
+        let servers = stage.until_done(&["host", "add", "two", "three", "--role", "mds"])?;
+        let guests = stage.until_done(&["host", "add", "four"])?;
+        for (at, invitation) in [(1, &servers[0]), (2, &servers[1]), (GUESTS, &guests[0])] {
+            stage.hosts[at].join(invitation)?;
+            stage.start(at, None)?;
+        }
+        let (export, load) = stage.load()?;
+        stage.hosts[GUESTS].is_refused(&["volume", "create", "other", "1G"], "admin")?;
+
+        let (keys, stolen) = (stage.hosts[GUESTS].dir.join("trust"), stage.hosts[GUESTS].dir.join("stolen"));
+        Tool::new("cp").args(["-a"]).args([&keys, &stolen]).run()?;
+        let as_thief = ["volume", "ls", "--trust-dir", stolen.to_str().context("a path")?];
+        stage.hosts[GUESTS].spline(&as_thief)?;
+        stage.hosts[0].spline(&["host", "renew", "four", "--wait", "90s"])?;
+        load.wait_for_progress(SOME)?;
+        stage.hosts[0].spline(&["authority", "replace", "--wait", "90s"])?;
+        load.wait_for_progress(SOME)?;
+        stage.hosts[GUESTS].is_refused(&as_thief, "certificate")?;
+
+        stage.hosts.iter_mut().for_each(Host::kill);
+        (0..=GUESTS).try_for_each(|at| stage.start(at, None))?;
+        load.wait_for_progress(SOME)?;
+        stage.until_whole()?;
+
+        stage.until_done(&["host", "rm", "four"])?;
+        wait_until("the removed host to be refused", RECOVERY_LIMIT, || {
+            Ok(stage.hosts[GUESTS].spline(LOOK).err())
+        })?;
+        wait_until("a chunkserver to refuse it too", RECOVERY_LIMIT, || {
+            let log = |at: usize| {
+                std::fs::read_to_string(stage.hosts[at].dir.join(format!("chunkserver{}.log", at + 1)))
+            };
+            Ok((log(0)? + &log(1)? + &log(2)?).contains("revoked").then_some(()))
+        })?;
+        // Its guests wait, and go on when it has joined again.
+        let invited = stage.until_done(&["host", "add", "four"])?;
+        stage.hosts[GUESTS].spline(&[
+            "join",
+            "--again",
+            stage::FIRST_MDS,
+            invited[0]["token"].as_str().context("no token")?,
+        ])?;
+        load.wait_for_progress(SOME)?;
+        verify(&export.socket, VOLUME, &mut load.finish()?)
+    })
+}
+
+/// `make soak` begins with the last release, and upgrades it. Otherwise the cluster is opened by a command.
+#[test]
+fn an_open_cluster_is_closed_under_load() -> Result<()> {
+    let released = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from);
+    played(|stage| {
+        stage.start(0, released.as_deref())?;
+        stage.until_done(&["cluster", "upgrade"])?;
+        if released.is_none() {
+            stage.until_done(&["cluster", "open"])?;
+        }
+        (1..=GUESTS).try_for_each(|at| stage.start(at, released.as_deref()))?;
+        let (export, load) = stage.load()?;
+        if released.is_some() {
+            for at in 0..=GUESTS {
+                stage.start(at, None)?;
+                stage.until_whole()?;
+                load.wait_for_progress(SOME)?;
+            }
+            stage.until_done(&["cluster", "upgrade"])?;
+        }
+        let mut client = Connection::open(&export.socket, VOLUME, RECOVERY_LIMIT)?;
+        wait_until("plain text on the network", RECOVERY_LIMIT, || {
+            Ok(is_readable(&stage.hosts[GUESTS], &mut client)?.then_some(()))
+        })?;
+
+        let invitations =
+            stage.until(&["host", "add", "--all"], |all| all.as_array().is_some_and(|all| all.len() == 3))?;
+        for invitation in invitations.as_array().into_iter().flatten() {
+            let host = stage
+                .hosts
+                .iter()
+                .find(|host| invitation["addresses"][0] == host.address)
+                .context("an unknown address")?;
+            wait_until("the refusal to name the host", RECOVERY_LIMIT, || {
+                stage.hosts[0].is_refused(&["cluster", "close"], &host.address).map(Some)
+            })?;
+            host.join(invitation)?;
+            load.wait_for_progress(SOME)?;
+        }
+        stage.until_done(&["cluster", "close"])?;
+        let (host, empty) = (&stage.hosts[GUESTS], tempfile::tempdir()?);
+        let without_key = ["volume", "ls", "--trust-dir", empty.path().to_str().context("a path")?];
+        wait_until("plain text to be refused", RECOVERY_LIMIT, || {
+            host.is_refused(&without_key, "join").map(Some)
+        })?;
+        ensure!(!is_readable(host, &mut client)?, "data is readable on the network of a closed cluster");
+
+        stage.until_done(&["cluster", "open", "--for", "1h"])?;
+        wait_until("the way back", RECOVERY_LIMIT, || host.spline(&without_key).map(Some))?;
+        load.wait_for_progress(SOME)?;
+        verify(&export.socket, VOLUME, &mut load.finish()?)
+    })
+}
