@@ -20,6 +20,8 @@ use tokio::task::JoinSet;
 const HANDSHAKES_PER_SECOND: u32 = 200;
 /// Connections that the kernel keeps until they are accepted. If there are more, a host of the cluster waits a second for its next try.
 const BACKLOG: i32 = 4096;
+/// Most connections that have lost their place, but whose tasks have yet to run and close them. Then accepting waits for those.
+const LEAVING_MAX: usize = 64;
 /// Pause after a failed accept. Most likely no descriptor is left, and the loop must not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the list of this host's addresses is kept. Getting it for each connection of a flood would cost more than the connection.
@@ -93,6 +95,9 @@ impl Gate {
     /// If the system fails to accept. Pause before the next call.
     pub async fn try_accept(&mut self) -> io::Result<(Stream, Peer)> {
         loop {
+            let placed: usize =
+                [&self.strangers, &self.hosts, &self.users, &self.own].map(Room::taken).iter().sum();
+            let has_room = self.arrivals.len() < placed + LEAVING_MAX;
             tokio::select! {
                 // Finished arrivals hold no place, so they must not pile up.
                 biased;
@@ -102,7 +107,10 @@ impl Gate {
                         return Ok((stream, peer));
                     }
                 }
-                accepted = self.listener.accept() => accepted.map(|(tcp, there)| self.receive(tcp, there))?,
+                accepted = self.listener.accept(), if has_room => {
+                    let (tcp, there) = accepted?;
+                    self.receive(tcp, there);
+                }
             }
         }
     }

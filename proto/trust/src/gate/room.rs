@@ -59,6 +59,10 @@ impl Room {
         Self { limits, arrivals: 0, taken: Arc::default() }
     }
 
+    pub(super) fn taken(&self) -> usize {
+        lock(&self.taken).len()
+    }
+
     /// `None` if the source has its share. In a full room the oldest loses its place.
     pub(super) fn enter(&mut self, source: Source) -> Option<Place> {
         let mut taken = lock(&self.taken);
