@@ -2,5 +2,6 @@
 
 mod plain_nbd;
 
+mod floods;
 mod hosts;
 mod porter;
