@@ -92,6 +92,7 @@ pub(crate) async fn open(
     let mut raft = RaftConfig::new(dir.join("raft"), node.host());
     [raft.heartbeat, raft.election_min, raft.election_max] = TIMES;
     raft.identity = identity.on_the_wire();
+    raft.peer_role = spline_trust::Role::Mds;
     raft.checkpoint_log_bytes = CHECKPOINT_LOG_BYTES;
     raft.wal.segment_bytes = LOG_SEGMENT_BYTES;
     raft.wal.spare_segments = 1;
