@@ -25,7 +25,7 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio nbdkit:nbdkit \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common \
 	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container \
-	prometheus:prometheus promtool:prometheus tmux:tmux ip:iproute2 json_xs:libjson-xs-perl
+	prometheus:prometheus promtool:prometheus tmux:tmux ip:iproute2 json_xs:libjson-xs-perl nbd-client:nbd-client openssl:openssl
 # The S3 server of the tests has no Debian package. It is built once; later versions need a newer Rust.
 S3S_FS = s3s-fs --version 0.14.1 --features binary
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
@@ -35,11 +35,11 @@ DESTDIR ?=
 PREFIX ?= /usr
 # The binaries to install.
 BIN_DIR ?= $${CARGO_TARGET_DIR:-target}/release
-BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker
+BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds
 # Those that the last released commit has.
-RELEASED_BINARIES = $(filter-out spline-worker,$(BINARIES))
+RELEASED_BINARIES = $(filter-out spline-worker spline-nbds,$(BINARIES))
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
-	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline.target
+	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
 # which only root may read.
 CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.example

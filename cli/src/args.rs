@@ -298,6 +298,14 @@ pub enum Nbd {
     /// Print the element that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
     Xml(crate::libvirt::print::Wanted),
+    /// Manage the clients that may use this host's exports over TLS
+    #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]
+    Client(crate::nbd_tls::ClientCommand),
+    /// Make the certificate by which clients know a server of NBD over TLS. Connected clients notice nothing
+    #[command(
+        after_help = "Examples:\n  spline nbd certify host1.example.org 10.0.0.1\n  spline nbd certify host2 10.0.0.2 --out host2.pem"
+    )]
+    Certify(crate::nbd_tls::Certify),
 }
 
 /// What to export to NBD clients, and where.

@@ -28,6 +28,7 @@ pub mod mds;
 pub mod members;
 pub mod nbd;
 pub mod nbd_client;
+pub mod nbd_tls;
 pub mod nebd;
 pub mod output;
 pub mod progress;

@@ -73,6 +73,8 @@ pub fn run(command: args::Nbd, output: Output) -> anyhow::Result<()> {
         args::Nbd::MapAll(wanted) => output.print(&device::map_all(wanted)?, |mapped| {
             mapped.iter().map(|mapped| format!("{} {}\n", mapped.device, mapped.volume)).collect()
         }),
+        args::Nbd::Client(command) => crate::nbd_tls::client(command, output),
+        args::Nbd::Certify(wanted) => crate::nbd_tls::certify(wanted, output),
         args::Nbd::Xml(wanted) => crate::libvirt::print::nbd(&wanted, output),
         args::Nbd::Ls { runtime_dir } => {
             let found = Found {

@@ -57,9 +57,11 @@ fn config_of(pem: &[u8]) -> anyhow::Result<ServerConfig> {
     let verifier =
         WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?;
     let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
+        // NBD requires TLS 1.2 of servers, and nbd-client 3.24 speaks nothing else.
+        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![own], PrivateKeyDer::from_pem_slice(pem)?)?;
+    config.require_ems = true;
     config.ignore_client_order = true;
     // The next connection has another process.
     config.session_storage = Arc::new(NoServerSessionStorage {});
