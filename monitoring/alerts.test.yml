@@ -413,3 +413,45 @@ tests:
             exp_annotations:
               summary: "A schedule has been due for more than an hour"
               runbook: monitoring.md#splineschedulelate
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="copied_key"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineCopiedKey, eval_time: 0m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineCopiedKey
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a}
+            exp_annotations:
+              summary: "Somebody shows a key that no longer counts"
+              runbook: monitoring.md#splinecopiedkey
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="open"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineClusterOpen, eval_time: 60m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineClusterOpen
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations:
+              summary: "Other hosts may do everything without a key"
+              runbook: monitoring.md#splineclusteropen
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="key_missing"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineAuthorityKeyMissing, eval_time: 10m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineAuthorityKeyMissing
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations:
+              summary: "A metadata server lacks the key of the authority"
+              runbook: monitoring.md#splineauthoritykeymissing

@@ -150,6 +150,7 @@ groups:
           max by (cluster, kind) (
             spline_warning{kind!~"unavailable|no_copysets|full|nearly_full|last_replica|damaged|differing|down|degraded|old_copy"}
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|no_worker"}
+            unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
           ) == 1
         for: 15m
         labels: {severity: warning}
@@ -225,3 +226,28 @@ groups:
         annotations:
           summary: "A schedule has been due for more than an hour"
           runbook: monitoring.md#splineschedulelate
+
+  - name: spline-hosts
+    rules:
+      - alert: SplineCopiedKey
+        expr: max by (cluster) (spline_warning{kind="copied_key"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Somebody shows a key that no longer counts"
+          runbook: monitoring.md#splinecopiedkey
+
+      - alert: SplineClusterOpen
+        expr: max by (cluster) (spline_warning{kind="open"}) == 1
+        for: 60m
+        labels: {severity: warning}
+        annotations:
+          summary: "Other hosts may do everything without a key"
+          runbook: monitoring.md#splineclusteropen
+
+      - alert: SplineAuthorityKeyMissing
+        expr: max by (cluster) (spline_warning{kind="key_missing"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A metadata server lacks the key of the authority"
+          runbook: monitoring.md#splineauthoritykeymissing
