@@ -46,7 +46,7 @@ pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> 
 /// Like [`restore`], also with the authority's key from this file.
 ///
 /// # Errors
-/// As [`restore`], and if a key file can not be read.
+/// As [`restore`], and if that file can not be read.
 pub async fn restore_with_key(source: Source<'_>, key: Option<&Path>, config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     fs::create_dir_all(dir)
@@ -62,8 +62,7 @@ pub async fn restore_with_key(source: Source<'_>, key: Option<&Path>, config: &C
         dir.display()
     );
     let unfinished = dir.join(UNFINISHED);
-    let mut keys = keys::read(source, key)?;
-    keys.extend(keyring::read(&dir.join(keyring::FILE))?);
+    let keys = keys::read(source, key, dir)?;
     let mut own = spline_trust::current().dir().and_then(policy::load);
     // The lock keeps a server from starting on the old tables meanwhile.
     let (mut state, _lock) = match source {

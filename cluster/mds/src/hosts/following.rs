@@ -105,8 +105,8 @@ impl Hosts {
             let is_restored = state.is_recovering() || (state.history() > 0 && self.terms.age.is_confirmed());
             Some(state.register().revision).filter(|own| is_restored && (1..revision).contains(own))
         });
-        match own.filter(|own| revision - own <= SKIP_MAX && revision < u64::MAX / 2) {
-            Some(_) => log(context, HostCommand::Skip(revision)).await,
+        match own.filter(|own| *own < u64::MAX / 2) {
+            Some(own) => log(context, HostCommand::Skip(revision.min(own + SKIP_MAX))).await,
             None => Ok(()),
         }
     }

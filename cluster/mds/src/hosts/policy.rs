@@ -3,7 +3,7 @@
 use crate::state::MetaState;
 use crate::state::hosts::Later;
 use spline_trust::{HostDir, Plain, Policy};
-use spline_types::ChunkserverId;
+
 use std::fs::{self, File};
 use std::io::{self, Write};
 
@@ -11,6 +11,8 @@ use std::io::{self, Write};
 const COPY: &str = "mds-policy.json";
 /// No true generation is so high. With one near the end of the numbers, its host could never be revoked again.
 const GENERATION_MAX: u64 = 1 << 48;
+/// Merging stops at so many chunkserver ids: several times those of the largest cluster.
+const OWNERS_MAX: usize = 50_000;
 
 /// The policy.
 pub fn of(state: &MetaState) -> Policy {
@@ -32,7 +34,9 @@ pub fn of(state: &MetaState) -> Policy {
 pub fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
     let mut later = Later::of(kept);
     later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
-    later.owners.retain(|id, _| state.chunkserver(ChunkserverId::new(*id)).is_some());
+    // Also ids that the backup does not know: without a host they are refused, and the census needs them.
+    later.owners =
+        later.owners.into_iter().take(OWNERS_MAX.saturating_sub(state.register().owners.len())).collect();
     (kept.cluster == state.cluster()).then_some(later)
 }
 

@@ -11,13 +11,20 @@ use std::path::Path;
 /// A directory in `data_dir` that exists for a moment.
 pub(super) const SCRATCH: &str = "restore.trust";
 
-/// The keys in the `named` file, and those that lie with the source.
-pub(super) fn read(source: Source, named: Option<&Path>) -> anyhow::Result<Keys> {
-    let mut keys = match source {
-        Source::Path(path) if path.is_dir() => keyring::read(&path.join(keyring::FILE))?,
-        Source::Path(path) => keyring::read(&path.with_added_extension("key"))?,
-        Source::Chunkservers => Keys::new(),
+/// The keys in the `named` file, and those that lie with the source or in `data_dir`. Guests need no key, so only the first must be
+/// readable.
+pub(super) fn read(source: Source, named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Keys> {
+    let beside = match source {
+        Source::Path(path) if path.is_dir() => Some(path.join(keyring::FILE)),
+        Source::Path(path) => Some(path.with_added_extension("key")),
+        Source::Chunkservers => None,
     };
+    let mut keys = Keys::new();
+    for path in beside.into_iter().chain([data_dir.join(keyring::FILE)]) {
+        keys.extend(
+            keyring::read(&path).inspect_err(|error| tracing::warn!("{error:#}")).unwrap_or_default(),
+        );
+    }
     if let Some(path) = named {
         ensure!(
             path.exists(),

@@ -68,12 +68,13 @@ impl MetaState {
         }
         let unfinished = register.restored.take().filter(|restored| restored.is_merging);
         let from = unfinished.map_or(register.revision, |restored| restored.from);
-        register.revision = (register.revision + RESTORE_GAP).max(now_ms);
+        // The clock makes two restores of one backup differ, here and in the generations.
+        register.revision += RESTORE_GAP + now_ms;
         register.restored =
             Some(Restored { from, to: register.revision, is_merging: true, is_overruled: false });
-        register.floor += GENERATION_GAP;
+        register.floor = (register.floor + GENERATION_GAP).max(now_ms / 60_000);
         for row in register.hosts.values_mut() {
-            row.issued = Generation::new(row.issued.get().saturating_add(GENERATION_GAP));
+            row.issued = Generation::new(row.issued.get().saturating_add(GENERATION_GAP).max(register.floor));
             // The token may have been used since.
             row.invitation = None;
         }
@@ -112,6 +113,14 @@ impl Register {
         );
         (self.owners, self.revision) = (policy.chunkservers.clone(), policy.revision);
         Ok(())
+    }
+
+    /// Policies up to this revision are of an earlier restore, and still wanted.
+    pub(super) fn skip(&mut self, revision: u64) {
+        if revision > self.revision {
+            self.revision = revision;
+            self.restored.iter_mut().for_each(|restored| restored.to = revision + 1);
+        }
     }
 
     pub(super) fn overrule(&mut self) {
