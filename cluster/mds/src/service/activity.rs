@@ -59,7 +59,7 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::VolumesActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let host = request.remote_addr().map(|address| address.ip());
+        let host = Who::of(&request).address;
         let report = request.into_inner();
         self.post("activity.report_volumes", |posted, now| {
             posted.gateways.put((report.gateway.clone(), host), report, now)

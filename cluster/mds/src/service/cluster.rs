@@ -22,13 +22,19 @@ use tonic::{Request, Response, Status};
 const REFUSALS_MAX: usize = 4;
 const REFUSAL_CHARS_MAX: usize = 400;
 
+impl Service {
+    fn caller(&self, who: &Who) -> Caller {
+        Caller::of(who.address.map(|address| (address, 0).into()), Some(self.terms.config.listen))
+    }
+}
+
 #[tonic::async_trait]
 impl pb::cluster_server::Cluster for Service {
     async fn register(
         &self,
         request: Request<pb::RegisterRequest>,
     ) -> Result<Response<pb::RegisterReply>, Status> {
-        let caller = Caller::of(request.remote_addr(), request.local_addr());
+        let caller = self.caller(&Who::of(&request));
         let (who, asked) = (Who::of(&request), request.into_inner());
         let asked = Registration {
             store_uuid: asked.store_uuid,
@@ -64,7 +70,7 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::HeartbeatRequest>,
     ) -> Result<Response<pb::HeartbeatReply>, Status> {
-        let caller = Caller::of(request.remote_addr(), request.local_addr());
+        let caller = self.caller(&Who::of(&request));
         let (who, asked) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(asked.chunkserver_id);
         let term = self.term().await?;
