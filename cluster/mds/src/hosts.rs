@@ -24,11 +24,12 @@ use crate::command::Command;
 use crate::context::Context;
 use crate::members::Members;
 use crate::refusal::Refusal;
+use crate::state::MetaState;
 use crate::state::hosts::HostCommand;
 use crate::term::Terms;
 use keyring::Keyring;
 use spline_rpc::caller::Who;
-use spline_trust::Trust;
+use spline_trust::{Role, Trust};
 use spline_types::ChunkserverId;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,6 +54,11 @@ impl Hosts {
         Self { terms, members, trust, keyring, address, making: Default::default() }
     }
 
+    /// Whether a caller gets the authorities' keys, as a metadata server or for an admin's backup.
+    pub fn may_have_keys(&self, who: &Who, role: Role) -> bool {
+        self.terms.ledger.peek(|state| may_have_keys(state, who, role))
+    }
+
     /// The addresses of the metadata servers, the leader's first.
     pub fn servers(&self) -> Vec<String> {
         let own = || match self.address.ip().is_unspecified() {
@@ -61,6 +67,17 @@ impl Hosts {
         };
         Some(self.members.addresses()).filter(|all| !all.is_empty()).unwrap_or_else(|| vec![own()])
     }
+}
+
+/// A certificate alone is not enough, because the thief of an old key makes any, and must not get the new key.
+fn may_have_keys(state: &MetaState, who: &Who, role: Role) -> bool {
+    let (Some(host), Some(from)) = (&who.host, who.address) else { return who.is_known() };
+    let register = state.register();
+    let is_listed = register
+        .hosts
+        .get(&host.name)
+        .is_some_and(|row| row.roles.contains(&role) && host.generation <= row.issued);
+    is_listed && (register.phase().is_none() || state.members().is_at(from))
 }
 
 fn internal(error: spline_trust::TrustError) -> Refusal {
@@ -119,3 +136,6 @@ pub(crate) fn named(all: &[impl ToString]) -> String {
         more => format!("{some} and {more} more"),
     }
 }
+
+#[cfg(test)]
+mod tests;

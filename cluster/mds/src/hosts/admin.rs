@@ -89,6 +89,7 @@ impl Hosts {
                 names.len()
             )));
         }
+        context.reports().own.is_inviting = true;
         self.prepare(context).await?;
         while Self::is_too_early(context) {
             tokio::time::sleep(super::duties::LOOK_EVERY).await;
@@ -107,12 +108,16 @@ impl Hosts {
             let register = view.state.register();
             let mut hosts: BTreeMap<_, _> =
                 names.into_iter().map(|name| (name, Outsider::default())).collect();
+            let outsiders = name_all(register, &view.outsiders())?;
             if all {
-                hosts.extend(name_all(register, &view.outsiders())?);
+                hosts.extend(outsiders.clone());
             }
+            let needs_mds = |name: &HostName| {
+                runs_mds(view, name) || outsiders.get(name).is_some_and(|host| host.has_mds)
+            };
             let invite = |(host, Outsider { addresses, has_mds, .. })| {
                 let token = Token::generate(issuer).map_err(internal)?;
-                let roles = roles_for(register, &host, &roles, has_mds || runs_mds(view, &host));
+                let roles = roles_for(register, &host, &roles, has_mds || needs_mds(&host));
                 let invitation = Invitation {
                     hash: token.secret.hash(),
                     roles,
@@ -215,9 +220,7 @@ impl Hosts {
                 )));
             }
         }
-        log(context, HostCommand::SetPlain(Plain::default(), BTreeSet::new())).await?;
-        self.apply_policy();
-        Ok(())
+        self.set_plain(context, Plain::default()).await
     }
 
     /// Lets networks speak plain text, everybody if none is named.
@@ -239,11 +242,19 @@ impl Hosts {
         self.prepare(context).await?;
         let networks = if networks.is_empty() { Plain::everybody().networks } else { networks };
         let until_ms = time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
-        log(
-            context,
-            HostCommand::SetPlain(Plain { networks, until_ms }, context.view(|view| view.not_ready())),
-        )
-        .await?;
+        self.set_plain(context, Plain { networks, until_ms }).await
+    }
+
+    /// Never cuts a metadata server off: without their majority nobody could join, or open the cluster again.
+    async fn set_plain(&self, context: &Context, plain: Plain) -> Result<(), Refusal> {
+        let (cut, not_ready) = context.view(|view| (view.members_cut_by(&plain), view.not_ready()));
+        if !cut.is_empty() {
+            return Err(Refusal::precondition(format!(
+                "that would cut off the metadata servers at {}: first let their hosts join, or remove them with spline mds rm",
+                named(&cut)
+            )));
+        }
+        log(context, HostCommand::SetPlain(plain, not_ready)).await?;
         self.apply_policy();
         Ok(())
     }
@@ -268,9 +279,7 @@ impl Hosts {
 /// Whether a metadata server of the cluster runs on a host.
 fn runs_mds(view: &View, name: &HostName) -> bool {
     let row = view.state.register().hosts.get(name).filter(|row| row.roles.contains(&Role::Mds));
-    let mut servers = view.state.members().servers.values();
+
     view.reports.own.host.as_ref() == Some(name)
-        || row.is_some_and(|row| {
-            servers.any(|server| row.addresses.contains(&server.address.ip().to_canonical()))
-        })
+        || row.is_some_and(|row| row.addresses.iter().any(|at| view.state.members().is_at(*at)))
 }

@@ -36,9 +36,9 @@ pub(super) fn hostname() -> String {
 }
 
 /// `hostname`, with a number if a host at another address has that name: it would be locked out.
-pub(super) fn free_name(register: &Register, hostname: &str, address: Option<IpAddr>) -> Option<HostName> {
+pub(super) fn free_name(register: &Register, hostname: &str, own: &[IpAddr]) -> Option<HostName> {
     let is_elsewhere =
-        |addresses: &[IpAddr]| !addresses.is_empty() && address.is_none_or(|own| !addresses.contains(&own));
+        |addresses: &[IpAddr]| !addresses.is_empty() && own.iter().all(|own| !addresses.contains(own));
     let is_free = |name: &HostName| register.hosts.get(name).is_none_or(|row| !is_elsewhere(&row.addresses));
     let stem = if hostname.parse::<HostName>().is_ok() { hostname } else { "mds" };
     let numbered = (2..register.hosts.len() + 2).map(|number| format!("{stem}-{number}"));
@@ -80,6 +80,11 @@ impl Hosts {
         else {
             return Ok(());
         };
+        // An upgrade alone changes nothing: with a certificate, this host would take no policy from a leader that has none.
+        let is_untouched = |register: &Register| register.plain.is_open() && register.hosts.is_empty();
+        if context.view(|view| is_untouched(view.state.register()) && !view.reports.own.is_inviting) {
+            return Ok(());
+        }
         let authority =
             self.signer(context).ok().context("it can not make one without the authority's key")?;
         let (within, trust) = (dir.clone(), self.trust.clone());
@@ -93,6 +98,7 @@ impl Hosts {
             return Ok(());
         }
         let (old, address, public) = (self.trust.credentials(), outward(self.address.ip()), key.public());
+        let here: Vec<_> = spline_trust::local::addresses().into_iter().chain(address).collect();
         let (name, is_logged) = context.ledger.peek(|state| {
             let register = state.register();
             ensure!(
@@ -103,7 +109,7 @@ impl Hosts {
             // An earlier attempt may have failed to write the file.
             let logged = register.joined().find(|(_, row)| row.current.as_ref().is_some_and(|current| current.is_for(&public)));
             let name = logged.map(|(name, _)| name).or(old.as_ref().map(|old| &old.host().name)).cloned();
-            let name = name.or_else(|| free_name(register, &hostname(), address));
+            let name = name.or_else(|| free_name(register, &hostname(), &here));
             Ok((name.context("another host has this host's name, change it")?, logged.is_some()))
         })?;
         if !is_logged {

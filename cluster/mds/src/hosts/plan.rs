@@ -4,7 +4,7 @@
 
 use super::reports::{MEMORY, Report, Reports, outward};
 use crate::state::MetaState;
-use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase};
+use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain};
 use spline_trust::HostName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -101,6 +101,18 @@ impl View<'_> {
             if what.is_empty() { place } else { format!("{place} ({})", super::named(&Vec::from_iter(what))) }
         };
         all.into_iter().map(line).collect()
+    }
+
+    /// Metadata servers on other hosts that speak plain text, and could not go on with `next`.
+    pub fn members_cut_by(&self, next: &Plain) -> Vec<IpAddr> {
+        let own = self.reports.own.address.map(|own| own.ip().to_canonical());
+        let members =
+            self.bare().into_iter().filter(|at| self.state.members().is_at(*at) && Some(*at) != own);
+        members
+            .filter(|at| {
+                self.state.register().plain.contains(*at) && (next.until_ms.is_some() || !next.contains(*at))
+            })
+            .collect()
     }
 
     /// The hosts that `host add --all` means. Addresses belong to one host if a process has both; names prove nothing, because machines

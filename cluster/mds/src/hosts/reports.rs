@@ -70,6 +70,8 @@ pub struct Own {
     pub address: Option<SocketAddr>,
     /// Its host, if it has a good certificate.
     pub host: Option<HostName>,
+    /// An operator adds hosts, so it needs one in an open cluster too.
+    pub is_inviting: bool,
     /// Why it has none although it needs one.
     pub trouble: Option<String>,
     /// It lacks the key of the newest authority.

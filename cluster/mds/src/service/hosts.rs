@@ -188,6 +188,6 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::FetchKeysRequest>,
     ) -> Result<Response<pb::FetchKeysReply>, Status> {
-        Ok(Response::new(keys::reply(&self.hosts.keyring.keys(), &Who::of(&request), request.get_ref())))
+        Ok(Response::new(keys::reply(&self.hosts, &Who::of(&request), request.get_ref())))
     }
 }

@@ -1,10 +1,11 @@
 //! How the keys of the authorities pass between metadata servers.
 
+use crate::hosts::Hosts;
 use crate::hosts::keyring::{self, Keys};
 use spline_rpc::caller::Who;
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds::{self as pb, hosts_client::HostsClient};
-use spline_trust::{Authority, Fingerprint};
+use spline_trust::{Authority, Fingerprint, Role};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -34,17 +35,20 @@ impl Holder {
     }
 }
 
-/// Over plain text the caller only learns which keys there are.
-pub(super) fn reply(keys: &Keys, who: &Who, asked: &pb::FetchKeysRequest) -> pb::FetchKeysReply {
-    let given =
-        keys.iter().filter(|(name, _)| who.is_known() && asked.authorities.contains(&name.to_string()));
+/// A caller that may not have keys only learns which there are.
+pub(super) fn reply(hosts: &Hosts, who: &Who, asked: &pb::FetchKeysRequest) -> pb::FetchKeysReply {
+    let (may, keys) = (hosts.may_have_keys(who, Role::Mds), hosts.keyring.keys());
+    let given = keys.iter().filter(|(name, _)| may && asked.authorities.contains(&name.to_string()));
+    let given = given
+        .inspect(|(authority, _)| tracing::info!(%authority, to = %who, "the authority's key is passed on"));
     pb::FetchKeysReply {
         keys: given.map(|(name, authority)| (name.to_string(), authority.encode())).collect(),
         held: keys.keys().map(ToString::to_string).collect(),
     }
 }
 
-/// The key file for a backup. Empty over plain text.
-pub(super) fn for_backup(keys: &Keys, who: &Who) -> Vec<u8> {
-    if who.is_known() && !keys.is_empty() { keyring::encode(keys) } else { Vec::new() }
+/// The key file for a backup. Empty if the caller may not have it.
+pub(super) fn for_backup(hosts: &Hosts, who: &Who) -> Vec<u8> {
+    let (may, keys) = (hosts.may_have_keys(who, Role::Admin), hosts.keyring.keys());
+    if may && !keys.is_empty() { keyring::encode(&keys) } else { Vec::new() }
 }

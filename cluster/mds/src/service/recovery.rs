@@ -35,7 +35,7 @@ impl pb::recovery_server::Recovery for Service {
         let term = self.term().await?;
         self.serve("recovery.backup", async {
             let all = catalogue::backup(&term.context).await?;
-            let mut keys = super::keys::for_backup(&self.hosts.keyring.keys(), &Who::of(&request));
+            let mut keys = super::keys::for_backup(&self.hosts, &Who::of(&request));
             let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
                 data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
                 total_bytes: all.len() as u64,
@@ -86,7 +86,9 @@ impl pb::recovery_server::Recovery for Service {
                 replicas: asked.replicas.into_iter().map(replica).collect(),
                 inventories: asked.inventories.into_iter().map(inventory).collect(),
             };
+            let id = holdings.from.id;
             let question = recovery::attend(&term.context, asked.census, holdings).await?;
+            crate::hosts::claim(&term.context, &who, id).await?;
             let address = |Place { id, address, store_uuid }| pb::ChunkserverAddress {
                 id: id.get(),
                 address,

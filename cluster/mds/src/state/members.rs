@@ -56,6 +56,11 @@ impl Roster {
         self.servers.is_empty()
     }
 
+    /// Whether a server has this address.
+    pub fn is_at(&self, address: std::net::IpAddr) -> bool {
+        self.servers.values().any(|member| member.address.ip().to_canonical() == address.to_canonical())
+    }
+
     /// The server with this directory.
     pub fn id_of(&self, store: &str) -> Option<MemberId> {
         self.servers.iter().find(|(_, member)| member.store == store).map(|(id, _)| *id)

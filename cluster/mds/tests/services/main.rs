@@ -1,6 +1,7 @@
 //! The three services over a real loopback socket, against a real raft group and real tables. Chunkservers are played
 //! by heartbeats: what they say is all that the metadata server knows of them.
 
+mod authority;
 mod heartbeats;
 mod restarts;
 mod snapshots;

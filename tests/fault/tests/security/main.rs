@@ -5,3 +5,4 @@ mod plain_nbd;
 mod floods;
 mod hosts;
 mod porter;
+mod register;

@@ -68,6 +68,15 @@ impl MetaState {
     pub(in crate::state) fn change_hosts(&mut self, command: &HostCommand) -> Outcome {
         let mut register = self.register.clone();
         register.apply(command)?;
+        if let HostCommand::Join(hash, signing, Some(from)) = command
+            && self.members().is_at(*from)
+            && let Ok(name) = register.invited(*hash, signing.key.as_ref(), signing.at_ms)
+            && register.hosts.get(name).is_some_and(|row| !row.roles.contains(&spline_trust::Role::Mds))
+        {
+            return Err(Refusal::precondition(format!(
+                "this host runs a metadata server, which the others would refuse: get a token with spline host add {name} --role mds"
+            )));
+        }
         if register != self.register {
             register.revision += 1;
             self.register = register;
@@ -156,7 +165,7 @@ impl Register {
             }
             HostCommand::Only(authority) => self.keep_only(*authority),
             HostCommand::Merge(later) => self.merge(later)?,
-            HostCommand::Skip(revision) => self.revision = self.revision.max(*revision),
+            HostCommand::Skip(revision) => self.skip(*revision),
             HostCommand::Merged => self.restored.iter_mut().for_each(|restored| restored.is_merging = false),
         }
         Ok(())
