@@ -119,6 +119,7 @@ fn no_other_process_gets_a_signal_or_a_limit() {
         assert_eq!(call(libc::SYS_tkill, [none, 0, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_tgkill, [none, none, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_tgkill, [std::process::id().into(), none, 0]), Errno::SRCH, "for abort()");
+        assert_eq!(call(libc::SYS_setpriority, [0, none, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_prlimit64, [none, 0, 0]), Errno::PERM);
         assert_eq!(call(libc::SYS_fcntl, [none, libc::F_SETOWN.into(), none]), Errno::PERM);
     });

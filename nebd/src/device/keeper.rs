@@ -7,8 +7,8 @@
 //! The device is disconnected when the keeper is told to stop, unless somebody uses it. Then it stays, and its requests wait for the next
 //! keeper, so a restart of the service goes unnoticed.
 
-use super::{Ask, DATAGRAM_BYTES, Told};
-use anyhow::{Context, bail};
+use super::{Ask, DATAGRAM_BYTES, Known, Told};
+use anyhow::{Context, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
 use spline_link::passing;
 use spline_nbd_device::{Change, Device, Kernel, RUN_DIR, Shape, backend};
 use spline_process::signals::Stop;
+use std::cell::OnceCell;
 use std::ffi::OsString;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -40,7 +41,9 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
     if let Err(error) = configure_io_flusher_behavior(true) {
         tracing::info!(%error, "nebd may wait for memory that its own device must free");
     }
-    let keeper = Keeper { kernel: Kernel::open()?, device, backend: backend(volume) };
+    let keeper =
+        Keeper { kernel: Kernel::open()?, device, backend: backend(volume), first: First::default() };
+    keeper.first.admit(serde_json::from_str(&keeper.known()).ok())?;
     if let Some(taken) = device.taken().filter(|taken| taken.backend != keeper.backend) {
         bail!("{device} is in use, choose another device: backend={:?}", taken.backend);
     }
@@ -107,7 +110,21 @@ fn signal(process: &Child, signal: Signal) {
     let _ = id.map(|id| kill_process(id, signal));
 }
 
+/// The identity of the volume that the device showed first, which nebd tells before it serves anybody. The next nebd may open whatever
+/// the keeper remembers, so no later word of a nebd changes it.
+#[derive(Default)]
+struct First(OnceCell<(u64, u64)>);
+
+impl First {
+    fn admit(&self, known: Option<Known>) -> anyhow::Result<()> {
+        let is_same = known.is_none_or(|it| *self.0.get_or_init(|| it.identity) == it.identity);
+        ensure!(is_same, "the device shows another volume, unmap it first");
+        Ok(())
+    }
+}
+
 struct Keeper {
+    first: First,
     kernel: Kernel,
     device: Device,
     backend: String,
@@ -159,6 +176,7 @@ impl Keeper {
     fn carry_out(&self, ask: Ask, socket: Option<OwnedFd>) -> anyhow::Result<()> {
         match ask {
             Ask::Attach { size, block, flags, dead_seconds, known } => {
+                self.first.admit(known)?;
                 let socket = socket.context("no socket came with it")?;
                 if self.is_attached() {
                     self.kernel.change(self.device, &self.backend, Change::Socket(socket.as_fd()))?;
@@ -223,6 +241,13 @@ fn wait(descriptors: &[&dyn AsFd], limit: Option<Duration>) -> anyhow::Result<bo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_device_stays_with_its_first_volume() {
+        let first = First::default();
+        let admits = |epoch, id| first.admit(Some(Known { epoch, identity: (0, id) })).is_ok();
+        assert_eq!([admits(1, 7), admits(2, 8), admits(2, 7)], [true, false, true]);
+    }
 
     #[test]
     fn only_a_nebd_that_dies_at_its_start_is_waited_for_longer() {

@@ -25,6 +25,8 @@ pub struct Grant {
     pub(super) shared: bool,
     pub(super) force: bool,
     pub(super) migrate: bool,
+    /// The volume that a block device shows already. Its keeper lets no nebd change that.
+    pub(super) known: Option<Known>,
 }
 
 /// What the welcomes so far have made of a grant.
@@ -60,14 +62,14 @@ pub(super) enum Overreach {
 impl Grant {
     /// The rights of `export`.
     pub fn of(export: &Checked) -> Self {
-        let Checked { read_only, shared, force, migrate, .. } = *export;
-        Self { volume: export.volume.clone(), read_only, shared, force, migrate }
+        let Checked { read_only, shared, force, migrate, known, .. } = *export;
+        Self { volume: export.volume.clone(), read_only, shared, force, migrate, known }
     }
 
     /// The hello to say instead of `hello`, which names this grant's volume. A right that is used up is left out instead of refused: a
     /// sound thread asks for it if it has not heard of another thread's welcome yet.
     pub(super) fn admit(&self, used: Used, mut hello: Hello) -> Result<Hello, Overreach> {
-        let identity = used.session.and_then(|it| Identity::new(it.identity.0, it.identity.1));
+        let identity = used.session.or(self.known).and_then(|it| Identity::new(it.identity.0, it.identity.1));
         let asked = [
             (hello.versions != VersionRange::OURS || hello.features & !KNOWN != 0, Overreach::Unknown),
             (identity.zip(hello.identity).is_some_and(|(ours, asked)| ours != asked), Overreach::Identity),

@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 
 fn grant(volume: &str) -> Grant {
     let volume = volume.parse().expect("a name");
-    Grant { volume, read_only: false, shared: false, force: false, migrate: false }
+    Grant { volume, read_only: false, shared: false, force: false, migrate: false, known: None }
 }
 
 fn hello(volume: &str) -> Hello {
@@ -161,6 +161,15 @@ fn a_name_stays_with_its_first_volume_and_a_snapshot_is_first_opened_by_its_name
     assert_eq!(rig.heard(&resumed("own@monday", 1), &welcome(1, 0)), hello("own@monday"));
     assert_eq!(rig.heard(&hello("own@monday"), &welcome(1, 0)).identity, Identity::new(0, 7));
     assert_eq!(rig.heard(&resumed("own", 1), &welcome(1, 0)), resumed("own", 1));
+}
+
+#[test]
+fn a_block_device_keeps_its_snapshot_whatever_that_is_called_now() {
+    let known = Some(crate::device::Known { epoch: 1, identity: (0, 7) });
+    let rig = Rig::new(&[Grant { known, ..grant("own@monday") }]);
+    let own = resumed("own@monday", 1);
+    rig.refuses(LINK, &Hello { identity: Identity::new(0, 8), ..own.clone() }.encode(), Overreach::Identity);
+    assert_eq!(rig.heard(&own, &welcome(1, 0)), own);
 }
 
 #[test]

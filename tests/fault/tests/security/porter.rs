@@ -90,3 +90,16 @@ fn a_nebd_without_any_porter_serves_until_it_needs_one_and_then_makes_way() -> a
     ensure!(export.nebd.log()?.contains("only a new nebd can reach the gateway"));
     Ok(())
 }
+
+#[test]
+fn a_confined_nebd_publishes_and_removes_its_pid_file() -> anyhow::Result<()> {
+    let rig = Rig::file()?;
+    let mut nebd = rig.serve("disk", SIZE)?.nebd;
+    let path = rig.dir().join("nebd.pid");
+    nebd.add_arguments(&["--pid-file", &path.to_string_lossy()]);
+    nebd.restart()?;
+    let text = wait_until("the pid file", RECOVERY_LIMIT, || Ok(std::fs::read_to_string(&path).ok()))?;
+    ensure!(text.trim().parse().ok() == nebd.id(), "{text}");
+    ensure!(nebd.terminate(RECOVERY_LIMIT)?.success() && !path.exists());
+    Ok(())
+}

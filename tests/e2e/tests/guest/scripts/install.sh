@@ -8,12 +8,12 @@ trap 'umount "$root" "$tools" 2>/dev/null; rmdir "$root" "$tools"' EXIT
 mount -o loop "$1" "$root"
 mount -o loop,ro "$2/tools.ext4" "$tools"
 
-mkdir "$root/stripped"
-for program in "$4"/spline "$4"/spline-mds "$4"/spline-chunkserver "$4"/spline-gateway "$4"/spline-nebd "$4"/spline-worker; do
-	strip -o "$root/stripped/${program##*/}" "$program"
+mkdir "$1.stripped"
+for program in $(sed -n 's/^BINARIES = //p' "$3/Makefile"); do
+	strip -o "$1.stripped/$program" "$4/$program"
 done
-make --silent --directory "$3" install DESTDIR="$root" PREFIX=/usr BIN_DIR="$root/stripped"
-rm -r "$root/stripped"
+make --silent --directory "$3" install DESTDIR="$root" PREFIX=/usr BIN_DIR="$1.stripped"
+rm -r "$1.stripped"
 module=$(cd "$tools" && find lib/modules -name nbd.ko)
 install -D "$tools/$module" "$root/$module"
 kernel=${module#lib/modules/}
