@@ -38,7 +38,7 @@ impl Door {
     /// If the system could not accept a connection. It may be called again.
     pub async fn accept(&mut self) -> io::Result<Stream> {
         loop {
-            let (stream, peer) = self.gate.accept().await;
+            let (stream, peer) = self.gate.try_accept().await?;
             if self.roles.iter().any(|role| peer.may_act_as(*role)) {
                 return Ok(stream);
             }
