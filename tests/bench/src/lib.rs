@@ -10,7 +10,7 @@
 //! cluster with it; [`written`] counts what reaches the disk. [`exports`] starts many exports, [`peers`] the other
 //! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
 //! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
-//! [`migration`] the pause of a guest that moves.
+//! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption.
 
 pub mod asking;
 pub mod ceph;
@@ -33,5 +33,6 @@ pub mod replicated;
 pub mod report;
 pub mod rest;
 pub mod snapshots;
+pub mod tls;
 pub mod upgrade;
 pub mod written;

@@ -7,11 +7,12 @@
 //! answer), [`room`] (when a write may be refused). [`schedule`] (random faults), [`failover`] (makes one replica serve all reads),
 //! [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks), [`bays`] (swaps, replaces and fills disks).
 //! [`spread`] (writes that need new segments) → [`clients`] (of a cluster whose servers change), [`operator`] (drains and maintains).
-//! [`timeline`] (when a volume had which content) → [`stamps`] (clients of volumes with snapshots).
+//! [`timeline`] (when a volume had which content) → [`stamps`] (clients of volumes with snapshots). [`certified`] (a cluster with TLS).
 
 pub mod bays;
 pub mod block;
 pub mod broken;
+pub mod certified;
 pub mod clients;
 pub mod disk;
 pub mod failover;

@@ -1,5 +1,6 @@
 //! Who may connect to a cluster, and what they may do.
 
+mod chunks;
 mod plain_nbd;
 
 mod floods;

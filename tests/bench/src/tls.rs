@@ -1,0 +1,83 @@
+//! The cost of encryption: a cluster whose processes speak TLS, and one in plain text, in alternating rounds.
+//!
+//! Called by `main`. The client is the load generator, which leaves more of the processors to the servers than fio does.
+
+use crate::fio::{self, Workload};
+use crate::replicated::{Run, WORKLOADS, grow_logs};
+use crate::report::{self, Series};
+use crate::{cpu, load};
+use anyhow::{Context, ensure};
+use spline_fault::certified;
+use spline_harness::{Cluster, Export};
+
+/// Most rounds, seconds of a run, and bytes of a volume. With these the measurement takes less than two minutes.
+const MOST: Run = Run { rounds: 5, seconds: 1, span: 256 << 20 };
+
+struct Side {
+    export: Export,
+    cluster: Cluster,
+}
+
+impl Side {
+    fn filled(cluster: Cluster, span: u64) -> anyhow::Result<Self> {
+        cluster.create_volume("bench", &span.to_string())?;
+        let export = cluster.export("bench", false)?;
+        fio::fill(
+            &export.uri(),
+            &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
+            span,
+        )?;
+        Ok(Self { export, cluster })
+    }
+
+    fn measure(&self, workload: &Workload, run: &Run, series: &mut Series) -> anyhow::Result<()> {
+        let Self { export, cluster } = self;
+        let processes = cluster.chunkservers.iter().chain([&cluster.mds, &cluster.gateway, &export.nebd]);
+        let pids: Vec<u32> = processes.filter_map(|process| process.id()).collect();
+        let before = cpu::seconds(&pids)?;
+        let figures = load::run(&export.socket, &export.volume, workload, run.span, run.seconds)?;
+        series.push(figures, cpu::seconds(&pids)? - before);
+        Ok(())
+    }
+}
+
+/// Measures the workloads whose name contains `wanted`, and returns a section of the report.
+///
+/// # Errors
+/// If a server does not start, a request fails, or a cluster has used the other one's transport.
+pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
+    let run = Run {
+        rounds: run.rounds.min(MOST.rounds),
+        seconds: run.seconds.min(MOST.seconds),
+        span: run.span.min(MOST.span),
+    };
+    let (secure, _keys) = certified::start(None)?;
+    let sides = [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
+    let mut table = report::HEAD.to_owned();
+    for workload in WORKLOADS.iter().filter(|workload| workload.depth > 1 && workload.name.contains(wanted)) {
+        // Only small writes go through the log.
+        if workload.rw == "randwrite" {
+            sides.iter().try_for_each(|side| grow_logs(&side.export, run.span))?;
+        }
+        let mut rows = ["plain", "TLS"].map(|name| (name.to_owned(), Series::default()));
+        // Each round starts with the other one.
+        for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
+            let (name, series) = &mut rows[at];
+            sides[at].measure(workload, &run, series).with_context(|| format!("{} {name}", workload.name))?;
+        }
+        table += &report::rows(workload.name, "load generator", workload.block_bytes, &rows);
+    }
+    let frames = sides.each_ref().map(|side| certified::frames(&side.cluster));
+    let [[plain, stray_tls], [stray_plain, tls]] = frames;
+    ensure!(
+        plain > 0.0 && tls > 0.0 && stray_plain + stray_tls < 1.0,
+        "the transports were mixed: frames={frames:?}"
+    );
+    Ok(format!(
+        "\n## TLS\n\nTwo clusters with three replicas on one disk, one of them with `local_tls = true`: {} rounds of {} s on {} MiB.\n{table}\n\
+         By `spline_chunkserver_received_frames_total`, the one received all its {plain} frames in plain text, the other all its {tls} by TLS.\n",
+        run.rounds,
+        run.seconds,
+        run.span >> 20
+    ))
+}

@@ -1,0 +1,273 @@
+//! Chunkservers and workers refuse whoever lacks the right, say why, and count it. Guests and rebuilds go on.
+
+mod caller;
+
+use anyhow::{Context, Result, ensure};
+use caller::{Server, as_user, beat, end_of_copy, fails_with, ping, request, trust_in};
+use spline_fault::certified::{self, Keys};
+use spline_fault::history::History;
+use spline_fault::operator::{insist, wait_for_replicas};
+use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_harness::network::Namespace;
+use spline_harness::{Cluster, Export, nbd, ports, rounds, seed, wait_until};
+use spline_trust::{
+    Authority, Credentials, HostDir, HostKey, POLICY_FILE, Policy, Refusal, Role, Token, Trust,
+};
+use spline_types::{ChunkOp, Fault, Unavailable};
+use spline_wire::Frame;
+use spline_wire::chunk::Reply;
+
+const NOBODY: u32 = 65_534;
+const DENIED: &str = "spline_chunkserver_denied_requests";
+/// Requests after which a guest counts as served.
+const PROGRESS: u64 = 20;
+
+struct Stage {
+    cluster: Cluster,
+    keys: Keys,
+}
+
+impl Stage {
+    /// With one copyset, a further chunkserver gets no replica unless another one leaves.
+    fn play(test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let (cluster, keys) = certified::start(Some(1))?;
+        let mut stage = Self { cluster, keys };
+        test(&mut stage).with_context(|| stage.cluster.logs())
+    }
+
+    fn add_fourth(&mut self) -> Result<usize> {
+        let config = self.keys.join(&self.cluster, "chunkserver4", "chunkserver")?;
+        self.cluster.add_chunkserver_in(3, &config)
+    }
+
+    fn chunkserver(&self, at: usize) -> Result<Server> {
+        let id = self.cluster.chunkserver_id(at)?.try_into()?;
+        Server::of(&self.cluster.data_dir(at).with_extension("toml"), Role::Chunkserver, id)
+    }
+
+    fn trust(&self, host: &str) -> Result<Trust> {
+        trust_in(self.keys.dir(host))
+    }
+
+    fn load(&self) -> Result<(Export, Workload)> {
+        self.cluster.create_volume("disk", &EXPORT_BYTES.to_string())?;
+        let export = self.cluster.export("disk", false)?;
+        let load = Workload::start_with(1, &export.socket, "disk", History::new(BLOCKS), seed()?);
+        load.wait_for_progress(PROGRESS)?;
+        Ok((export, load))
+    }
+}
+
+/// Waits until the server has a policy that admits this caller.
+fn admits(server: Server, trust: &Trust, id: u32) -> Result<()> {
+    wait_until("a caller to be admitted", RECOVERY_LIMIT, || server.ask(trust, id, ping()).map(|_| Some(())))
+}
+
+#[test]
+fn chunkservers_and_workers_refuse_whoever_lacks_the_right() -> Result<()> {
+    let here = Namespace::with_switch()?;
+    let elsewhere = here.attach(2)?;
+    here.within(|| {
+        Stage::play(|stage| {
+            stage.add_fourth()?;
+            // A caller without a certificate only talks to hosts that have the role mds.
+            let config = stage.keys.join(&stage.cluster, "worker", "gateway,mds")?;
+            let process = stage
+                .cluster
+                .start_worker(&format!("{config}metrics_listen = \"{}\"\n", ports::free(1)?[0]))?;
+            let worker =
+                Server::of(&stage.cluster.dir().join(format!("{}.toml", process.name())), Role::Gateway, 0)?;
+            let servers = [stage.chunkserver(0)?, worker];
+            for role in ["mds", "admin"] {
+                stage.keys.join(&stage.cluster, role, role)?;
+            }
+            servers.iter().try_for_each(|server| outsiders(stage, *server, &elsewhere))?;
+            wrong_ids(stage, worker)?;
+            wrong_requests(stage)?;
+            removed_host(stage, servers)?;
+
+            stage.cluster.mds.kill9()?;
+            stage.cluster.chunkservers[0].restart()?;
+            admits(servers[0], &Trust::none(), 0)?;
+            let removed = stage.trust("gateway")?;
+            servers[0]
+                .refuses("revoked", "revoked", || servers[0].ask(&removed, 0, ping()))
+                .context("after a restart on its own")
+        })
+    })
+}
+
+fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()> {
+    let (none, gateway) = (Trust::none(), stage.trust("gateway")?);
+    admits(server, &none, 0)?;
+    elsewhere.within(|| admits(server, &gateway, 0))?;
+    let own = gateway.credentials().context("has not joined")?;
+    let token = Token::generate(own.issuer())?;
+    // It trusts this cluster, so that the server is the one that refuses.
+    let (other, key) = (Authority::generate()?, HostKey::generate()?);
+    let certificate = other.issue(own.host(), &key.public())?;
+    let authorities = own.authorities().iter().chain([other.certificate()]).cloned().collect();
+    HostDir::new(stage.keys.dir("foreign")).store(&Credentials::new(key, certificate, authorities)?)?;
+
+    for id in [0, stage.chunkserver(1)?.id] {
+        let write = |trust: &Trust| server.ask(trust, id, request(1, ChunkOp::Write)?);
+        server
+            .refuses("local_user", "local user 65534 may not act as", || as_user(NOBODY, || write(&none)))?;
+        server.refuses("plain", "cluster is closed", || elsewhere.within(|| write(&none)))?;
+        server.refuses("no_host", "cluster is closed", || {
+            elsewhere.within(|| {
+                server.ask_over(spline_trust::connect_to_join(server.address, &token), &none, id, ping())
+            })
+        })?;
+        server.refuses("foreign", "of another cluster", || write(&stage.trust("foreign")?))?;
+        let other_role = if id != 0 && server.role == Role::Chunkserver { "gateway" } else { "chunkserver2" };
+        for host in ["mds", "admin", other_role] {
+            server.refuses("wrong_role", &format!("host {host} may not act as"), || {
+                write(&stage.trust(host)?)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn wrong_ids(stage: &Stage, worker: Server) -> Result<()> {
+    let (first, second, third) = (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(2)?);
+    let peer = stage.trust("chunkserver2")?;
+    admits(first, &peer, second.id)?;
+    let why = "belongs to host chunkserver3, not to host chunkserver2";
+    first.refuses("wrong_host", why, || first.ask(&peer, third.id, ping()))?;
+    first.refuses("wrong_host", "is not known to belong", || first.ask(&peer, 99, ping()))?;
+
+    // The same from a client's side: another host answers at a chunkserver's address.
+    let client = stage.trust("gateway")?;
+    client.apply(wait_until("the policy to be kept", RECOVERY_LIMIT, || {
+        let policy = Policy::decode(&std::fs::read(stage.cluster.data_dir(0).join(POLICY_FILE))?)?;
+        Ok((policy.chunkservers.len() == 4).then_some(policy))
+    })?)?;
+    admits(third, &client, 0)?;
+    fails_with(why, Server { address: second.address, ..third }.ask(&client, 0, ping()))?;
+    fails_with(
+        "not accepted as chunkserver",
+        Server { address: worker.address, ..third }.ask(&client, 0, ping()),
+    )?;
+    ensure!([Refusal::WrongHost, Refusal::WrongRole].map(|why| client.refused(why)) == [1, 1]);
+
+    let squatter = as_user(NOBODY, || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
+    let taken = Server { address: squatter.local_addr()?, ..third };
+    fails_with("belongs to local user 65534", as_user(NOBODY - 1, || taken.ask(&Trust::none(), 0, ping())))
+}
+
+fn wrong_requests(stage: &Stage) -> Result<()> {
+    let server = stage.chunkserver(0)?;
+    let copyset = insist(&stage.cluster, &["cluster", "status"])?["copysets"][0]["id"]
+        .as_u64()
+        .context("no copyset")?
+        .try_into()?;
+    let gateway = (stage.trust("gateway")?, 0);
+    let member = (stage.trust("chunkserver2")?, stage.chunkserver(1)?.id);
+    let outsider = (stage.trust("chunkserver4")?, stage.chunkserver(3)?.id);
+    admits(server, &outsider.0, outsider.1)?;
+    let ask = |(trust, id): &(Trust, u32), frame: Frame| server.ask(trust, *id, frame);
+    let result = |who, op| anyhow::Ok(Reply::decode(&ask(who, request(copyset, op)?)?.meta)?.result);
+    let raft = |who| {
+        anyhow::Ok(String::from_utf8_lossy(&ask(who, end_of_copy(copyset, server.id))?.meta).into_owned())
+    };
+
+    ensure!(result(&member, ChunkOp::Peek)? == Ok(()));
+    ensure!(!raft(&member)?.contains("not known as a member"));
+    let carried_out = || stage.cluster.metric(0, "spline_chunkserver_requests_total");
+    let before = carried_out()?;
+    let of_gateways = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard].map(|op| (&member, op, "wrong_role"));
+    for (who, op, reason) in of_gateways.into_iter().chain([(&outsider, ChunkOp::Peek, "foreign_group")]) {
+        server.counts(DENIED, reason, || {
+            ensure!(result(who, op)? == Err(Fault::Unavailable(Unavailable::NotLeader)), "{op:?}");
+            Ok(())
+        })?;
+    }
+    ensure!(before > 0.0 && carried_out()? <= before, "a refused request has reached the replica");
+    for (who, reason) in [(&gateway, "wrong_role"), (&outsider, "foreign_group")] {
+        let said = raft(who)?;
+        ensure!(said.contains("not known as a member"), "{said}");
+        server.counts(DENIED, reason, || ask(who, beat(copyset, server.id)).map(drop))?;
+    }
+    ensure!(stage.cluster.chunkservers[0].log()?.contains("request refused"));
+    Ok(())
+}
+
+fn removed_host(stage: &Stage, servers: [Server; 2]) -> Result<()> {
+    let gateway = stage.trust("gateway")?;
+    stage.cluster.spline(&["host", "rm", "gateway"])?;
+    for server in servers {
+        wait_until("the removal to arrive", RECOVERY_LIMIT, || Ok(server.ask(&gateway, 0, ping()).err()))?;
+        server.refuses("revoked", "revoked", || server.ask(&gateway, 0, ping()))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_guest_gets_no_error_from_refusals_and_new_replicas() -> Result<()> {
+    Stage::play(|stage| {
+        let (_export, load) = stage.load()?;
+        let config = keys_change(stage, &load)?;
+        backup_is_read(&stage.cluster, &config)?;
+        replicas_change(stage, &load)?;
+        load.finish().map(drop)
+    })
+}
+
+/// The gateway's host is removed and joins again. Returns the lines for its configs.
+fn keys_change(stage: &Stage, load: &Workload) -> Result<String> {
+    let Stage { cluster, keys } = stage;
+    for _ in 1..rounds(1) {
+        let broken = || cluster.metric_of_all("spline_raft_links_broken");
+        let before = broken();
+        cluster.spline(&["host", "renew", "gateway", "chunkserver2", "chunkserver3"])?;
+        wait_until("all six links to be made anew", RECOVERY_LIMIT, || {
+            Ok((broken() >= before + 6.0).then_some(()))
+        })?;
+        load.wait_for_progress(PROGRESS)?;
+    }
+    stage.chunkserver(0)?.counts("spline_connections_refused", "revoked", || {
+        cluster.spline(&["host", "rm", "gateway"]).map(drop)
+    })?;
+    let config = keys.join(cluster, "gateway", "gateway")?;
+    load.wait_for_progress(PROGRESS)?;
+    Ok(config)
+}
+
+/// The gateway reads from a worker whose host has no role but that of gateways.
+fn backup_is_read(cluster: &Cluster, config: &str) -> Result<()> {
+    let _worker = cluster.start_worker(config)?;
+    let io = |volume, kind, data: &[u8]| {
+        let export = cluster.export(volume, false)?;
+        nbd::Connection::open(&export.socket, volume, RECOVERY_LIMIT)?.succeed(kind, 0, 4096, data)
+    };
+    cluster.create_volume("small", "16M")?;
+    io("small", nbd::Kind::Write, &[7; 4096])?;
+    cluster.add_store("store")?;
+    let backup = cluster.spline(&["backup", "create", "small"])?;
+    cluster.spline(&["backup", "restore", backup["id"].as_str().context("no id")?, "copy", "--lazy"])?;
+    ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);
+    Ok(())
+}
+
+/// An empty replica is filled. Then it needs the vote of one whose log does not name it.
+fn replicas_change(stage: &mut Stage, load: &Workload) -> Result<()> {
+    stage.add_fourth()?;
+    let cluster = &mut stage.cluster;
+    let leaving = cluster.chunkserver_id(2)?;
+    cluster.chunkservers[1].kill9()?;
+    insist(cluster, &["cluster", "drain", &leaving.to_string()])?;
+    wait_for_replicas(cluster, leaving, |count| count == 0)?;
+    [0, 2].into_iter().try_for_each(|at| cluster.chunkservers[at].kill9())?;
+    cluster.chunkservers[1].start()?;
+    load.wait_for_progress(PROGRESS).context("with a replica that lags")?;
+
+    // Now only their logs name the members.
+    cluster.mds.kill9()?;
+    [1, 3].into_iter().try_for_each(|at| cluster.chunkservers[at].restart())?;
+    load.wait_for_progress(PROGRESS).context("without a metadata server")?;
+    let [plain, tls] = certified::frames(cluster);
+    ensure!(plain < 1.0 && tls > 0.0, "plain={plain} tls={tls}");
+    Ok(())
+}
