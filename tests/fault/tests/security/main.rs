@@ -3,7 +3,9 @@
 mod chunks;
 mod plain_nbd;
 
+mod audit;
 mod floods;
 mod hosts;
 mod porter;
 mod register;
+mod tokens;
