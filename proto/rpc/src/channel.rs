@@ -86,16 +86,20 @@ async fn dial_any(way: Way, trust: Trust, name: String, role: Role) -> io::Resul
 }
 
 async fn dial(way: Way, trust: &Trust, address: SocketAddr, role: Role) -> io::Result<Stream> {
-    if way == Way::Allowed {
-        return trust.connect(address, role).await;
-    }
-    let stream = trust.connect_securely(address, role).await?;
+    let stream = match way {
+        Way::Allowed => trust.connect(address, role).await?,
+        Way::Proven => trust.connect_securely(address, role).await?,
+    };
+    // Any user may take the port of a server that is down. People, also root, may call a cluster that another user runs.
+    let is_server =
+        !rustix::process::geteuid().is_root() && (trust.credentials().is_some() || trust.policy().is_some());
+    let must_prove = way == Way::Proven || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));
     // A process of root beside a server of the user who has the host's key.
     let keeper = || Some(PeerKind::Local(trust.dir()?.path().metadata().ok()?.uid()));
-    if stream.peer().is_proven() || keeper().as_ref() == Some(&stream.peer().kind) {
+    if !must_prove || stream.peer().is_proven() || keeper().as_ref() == Some(&stream.peer().kind) {
         return Ok(stream);
     }
-    Err(io::Error::other(format!("{} listens there, who does not have this host's key", stream.peer())))
+    Err(io::Error::other(format!("{} listens there; run all servers of a host as one user", stream.peer())))
 }
 
 fn cause(error: tonic::transport::Error) -> io::Error {
