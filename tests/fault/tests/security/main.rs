@@ -8,4 +8,5 @@ mod floods;
 mod hosts;
 mod porter;
 mod register;
+mod roles;
 mod tokens;
