@@ -13,8 +13,15 @@ use std::time::Duration;
 /// Time limit for a start or restart of a unit on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 /// The programs that `make install` installs.
-pub(crate) const BINARIES: [&str; 6] =
-    ["spline", "spline-mds", "spline-chunkserver", "spline-gateway", "spline-nebd", "spline-worker"];
+pub(crate) const BINARIES: [&str; 7] = [
+    "spline",
+    "spline-mds",
+    "spline-chunkserver",
+    "spline-gateway",
+    "spline-nebd",
+    "spline-worker",
+    "spline-nbds",
+];
 pub(crate) const GATEWAY: &str = "spline-gateway.service";
 /// The unit of the guest's nebd.
 pub(crate) const NEBD: &str = "spline-nebd@vm.service";

@@ -10,6 +10,7 @@ mod crash;
 mod host;
 mod installed;
 mod load;
+mod nbd_tls;
 mod nebd_replaced;
 mod packaged;
 mod permissions;
