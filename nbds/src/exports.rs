@@ -1,8 +1,8 @@
 //! Finds the NBD exports of this host in the status files of its nebds.
 //!
 //! Called by `options`. A client's text is only compared with what is found here, and never becomes a path. A nebd that was taken over
-//! can write anything into its file, so a file speaks only for the volume that it is named after. Naming another export's socket gains
-//! nothing either: the nebd there is asked for the volume by name, and refuses. Must not know: rights.
+//! can write anything into its file, so a file speaks only for the volume that it is named after. If it names another export's socket,
+//! the nebd there refuses the volume's name, unless an operator has given its export that very name. Must not know: rights.
 
 use anyhow::Context;
 use serde::Deserialize;
