@@ -27,6 +27,7 @@ pub mod large_disk;
 pub mod load;
 pub mod metadata;
 pub mod migration;
+pub mod nbd_tls;
 mod opener;
 pub mod peers;
 pub mod replicated;

@@ -8,7 +8,7 @@ use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
 use spline_bench::{
     ceph, cpu, drain, failover, floor, guest, idle, large_cluster, large_disk, load, metadata, migration,
-    replicated, snapshots, tls, upgrade,
+    nbd_tls, replicated, snapshots, tls, upgrade,
 };
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
@@ -34,7 +34,7 @@ struct Args {
     /// cluster beside Ceph), failover (pauses when a leader is killed),
     /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
     /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers (writes after a snapshot and reads of a
-    /// clone, beside Ceph), backups, migration or tls (the cost of encryption; at most five rounds of a second)
+    /// clone, beside Ceph), nbd-tls, backups, migration or tls (the cost of encryption; at most five rounds of a second)
     #[arg(long)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
@@ -195,6 +195,9 @@ fn main() -> anyhow::Result<()> {
     if wanted("tls") {
         let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
         text += &tls::section(&args.workload, &run)?;
+    }
+    if wanted("nbd-tls") {
+        text += &nbd_tls::section(args.rounds)?;
     }
     print!("{text}");
     std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))

@@ -25,6 +25,7 @@ pub mod machine;
 pub mod metrics;
 pub mod moving;
 pub mod nbd;
+pub mod nbds;
 pub mod network;
 pub mod partition;
 pub mod ports;

@@ -1,6 +1,7 @@
 //! Who may connect to a cluster, and what they may do.
 
 mod chunks;
+mod nbd_tls;
 mod plain_nbd;
 
 mod audit;
