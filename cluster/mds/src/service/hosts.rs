@@ -11,15 +11,27 @@ use spline_trust::{Generation, Policy, Role};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
+/// Refuses a caller of an open cluster a change whose power would outlast the close.
+fn require_known<T>(request: &Request<T>) -> Result<(), Refusal> {
+    match Who::of(request) {
+        who if who.is_known() => Ok(()),
+        who => Err(Refusal::precondition(format!(
+            "a caller in plain text may not change who is trusted; run this on the host of the leader, see spline mds status: caller={who}"
+        ))),
+    }
+}
+
 #[tonic::async_trait]
 impl pb::hosts_server::Hosts for Service {
     async fn add(
         &self,
         request: Request<pb::AddHostsRequest>,
     ) -> Result<Response<pb::AddHostsReply>, Status> {
+        let known = require_known(&request);
         let asked = request.into_inner();
         let context = &self.term().await?.context;
         self.serve("hosts.add", async {
+            known?;
             let roles = parse_all::<Role>(&asked.roles)?.into_iter().collect();
             let invited = self.hosts.add(context, parse_all(&asked.names)?, roles, asked.all).await?;
             Ok(pb::AddHostsReply {
@@ -95,9 +107,11 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::OpenClusterRequest>,
     ) -> Result<Response<pb::PlainNetworks>, Status> {
+        let known = require_known(&request);
         let asked = request.into_inner();
         let context = &self.term().await?.context;
         self.serve("hosts.open", async {
+            known?;
             let time = (asked.seconds > 0).then(|| Duration::from_secs(asked.seconds));
             self.hosts.open(context, parse_all(&asked.networks)?, time).await?;
             Ok(context.view(messages::plain))
@@ -119,10 +133,12 @@ impl pb::hosts_server::Hosts for Service {
 
     async fn replace_authority(
         &self,
-        _: Request<pb::ReplaceAuthorityRequest>,
+        request: Request<pb::ReplaceAuthorityRequest>,
     ) -> Result<Response<pb::AuthorityInfo>, Status> {
+        let known = require_known(&request);
         let context = &self.term().await?.context;
         self.serve("hosts.replace_authority", async {
+            known?;
             self.hosts.replace(context).await?;
             Ok(context.view(messages::authority))
         })

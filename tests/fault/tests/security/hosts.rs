@@ -118,8 +118,13 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             Ok(is_readable(&stage.hosts[GUESTS], &mut client)?.then_some(()))
         })?;
 
-        let invitations =
-            stage.until(&["host", "add", "--all"], |all| all.as_array().is_some_and(|all| all.len() == 3))?;
+        for lasting in [&["host", "add", "stranger"][..], &["cluster", "open"], &["authority", "replace"]] {
+            stage.hosts[GUESTS].is_refused(lasting, "in plain text")?;
+        }
+        let invitations = wait_until("tokens from the leader's host", RECOVERY_LIMIT, || {
+            let all = stage.hosts.iter().find_map(|host| host.spline(&["host", "add", "--all"]).ok());
+            Ok(all.filter(|all| all.as_array().is_some_and(|all| all.len() == 3)))
+        })?;
         for invitation in invitations.as_array().into_iter().flatten() {
             let host = stage
                 .hosts
