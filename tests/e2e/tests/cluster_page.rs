@@ -7,8 +7,15 @@ use std::process::Command;
 
 /// Time limit in seconds. The commands need far less.
 const LIMIT: &str = "240";
-const BINARIES: [&str; 6] =
-    ["spline", "spline-mds", "spline-chunkserver", "spline-gateway", "spline-nebd", "spline-worker"];
+const BINARIES: [&str; 7] = [
+    "spline",
+    "spline-mds",
+    "spline-chunkserver",
+    "spline-gateway",
+    "spline-nebd",
+    "spline-worker",
+    "spline-nbds",
+];
 
 /// The shell blocks of a page, in order.
 fn blocks(page: &str) -> Vec<String> {

@@ -29,9 +29,15 @@ fn the_demonstration_runs_wherever_the_build_lies() -> anyhow::Result<()> {
 #[test]
 fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
     let dir = TempDir::new()?;
-    for name in
-        ["spline", "spline-mds", "spline-chunkserver", "spline-gateway", "spline-nebd", "spline-worker"]
-    {
+    for name in [
+        "spline",
+        "spline-mds",
+        "spline-chunkserver",
+        "spline-gateway",
+        "spline-nebd",
+        "spline-worker",
+        "spline-nbds",
+    ] {
         std::fs::write(dir.path().join(name), "")?;
         std::fs::set_permissions(dir.path().join(name), PermissionsExt::from_mode(0o755))?;
     }
