@@ -23,6 +23,16 @@ while len(heard) < 200000:
     heard += card.recv(70000)
 print(b'Q' * 256 in heard)";
 
+/// Shows the certificate of an NBD client to the first host's metadata server and chunkserver, and prints their alerts.
+const SHOW: &str = "
+import socket, ssl
+tls = ssl._create_unverified_context(certfile='web/client-cert.pem', keyfile='web/client-key.pem')
+for port in 6700, 6800:
+    try:
+        tls.wrap_socket(socket.create_connection(('192.0.2.1', port), 30)).recv(1)
+    except ssl.SSLError as error:
+        print(error.reason)";
+
 fn played(play: impl FnOnce(&mut Stage) -> Result<()>) -> Result<()> {
     let mut stage = Stage::new()?;
     play(&mut stage).with_context(|| stage.logs())
@@ -54,6 +64,19 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         }
         let (export, load) = stage.load()?;
         stage.hosts[GUESTS].is_refused(&["volume", "create", "other", "1G"], "admin")?;
+        let Host { network, dir, .. } = &stage.hosts[GUESTS];
+        stage.hosts[GUESTS].spline(&[
+            "nbd",
+            "client",
+            "add",
+            "web",
+            "--read",
+            VOLUME,
+            "--config-dir",
+            ".",
+        ])?;
+        let alerts = network.within(|| Tool::new("python3").args(["-c", SHOW]).within(dir).run())?;
+        ensure!(alerts.matches("UNKNOWN_CA").count() == 2, "an NBD client's certificate counts: {alerts}");
 
         let (keys, stolen) = (stage.hosts[GUESTS].dir.join("trust"), stage.hosts[GUESTS].dir.join("stolen"));
         Tool::new("cp").args(["-a"]).args([&keys, &stolen]).run()?;

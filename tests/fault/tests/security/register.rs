@@ -82,7 +82,10 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
 
         site.kill(1, "mds")?;
         site.done(2, "volume create meanwhile 1G")?;
-        site.says(2, "host add h2", "lacks the authority's key")?;
+        wait_until("the new leader to lack the key", RECOVERY_LIMIT, || {
+            let said = [2, 3].map(|host| site.spline(host, "host add h2"));
+            Ok(format!("{said:?}").contains("lacks the authority's key").then_some(()))
+        })?;
         site.start(1, "mds")?;
         [2, 3].into_iter().try_for_each(|host| site.admit(1, host, "--role mds"))?;
         let has_key = |host| site.path(host, "mds/authority.key").exists();

@@ -27,6 +27,7 @@ impl Host {
     pub(super) fn spline(&self, arguments: &[&str]) -> Result<Value> {
         let mut command = Command::new(binaries::find("spline")?);
         command
+            .current_dir(&self.dir)
             .args(arguments)
             .arg("--json")
             .env("SPLINE_MDS", FIRST_MDS)
