@@ -123,7 +123,9 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
         }
         let texts: Vec<&str> = code.split('"').collect();
         for found in texts.windows(3) {
-            if is_name(found[0]) && found[1].trim() == "," && is_sentence(found[2]) {
+            let has_help =
+                found[1].starts_with(", help,") || (found[1].trim() == "," && is_sentence(found[2]));
+            if is_name(found[0]) && has_help {
                 let owner = owner.rsplit('/').next().unwrap_or_default();
                 let is_whole = found[0].starts_with("spline_");
                 let prefix = if is_whole { String::new() } else { format!("spline_{owner}_") };
