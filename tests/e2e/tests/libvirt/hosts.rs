@@ -82,5 +82,6 @@ pub(crate) fn start() -> anyhow::Result<[Host; 2]> {
     }
     hosts[0].sh(CLUSTER)?;
     hosts[0].until("spline cluster upgrade")?;
+    hosts[1].sh(&hosts[0].sh("spline host add host2")?.replace("sudo ", ""))?;
     Ok(hosts)
 }
