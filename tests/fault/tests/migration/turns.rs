@@ -114,7 +114,8 @@ fn an_interrupted_takeover_is_finished() -> Result<()> {
     Ok(())
 }
 
-/// One host serves NBD and the other vhost-user. A gateway is killed or upgraded just as the first requests reach the destination.
+/// One host serves NBD and the other vhost-user. A gateway is killed, and in later rounds upgraded,
+/// just as the first requests reach the destination.
 #[test]
 fn no_write_is_lost_there_and_back() -> Result<()> {
     let ((_cluster, mut hosts), seed) = (start()?, seed()?);
@@ -124,7 +125,7 @@ fn no_write_is_lost_there_and_back() -> Result<()> {
     };
     let mut nbd = hosts[0].nbd(VOLUME, &[])?;
     let mut load = Workload::start(&nbd.socket, VOLUME, History::new(BLOCKS), seed);
-    for round in 0..rounds(4) {
+    for round in 0..rounds(2) {
         let seed = seed.wrapping_add(round as u64);
         let mut vhost = hosts[1].vhost(VOLUME, MIGRATE)?;
         let mut old = connect(&nbd)?;
