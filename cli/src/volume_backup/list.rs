@@ -35,15 +35,12 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
             output.warn(&format!("a damaged backup is left out: backup={} volume={}", it.id, it.volume));
         }
         found = latest(found);
-        found.sort_by_key(|it| std::cmp::Reverse(it.created_unix_ms));
-        let mut names = BTreeSet::new();
-        for it in found.extract_if(.., |it| !names.insert((it.cluster.clone(), it.volume.clone()))) {
+        for it in take_namesakes(&mut found) {
             output.warn(&format!(
                 "an earlier volume of this name is left out: backup={} volume={}",
                 it.id, it.volume
             ));
         }
-        found.reverse();
     }
     output.print(&found, |found| list(found, unix_ms()))
 }
@@ -59,6 +56,16 @@ fn latest(mut all: Vec<VolumeBackup>) -> Vec<VolumeBackup> {
     let mut newest = BTreeMap::new();
     newest.extend(all.into_iter().map(|it| ((it.cluster.clone(), it.volume_id), it)));
     newest.into_values().collect()
+}
+
+/// Leaves, oldest first, the last backup under each name of each cluster, and returns the others.
+fn take_namesakes(all: &mut Vec<VolumeBackup>) -> Vec<VolumeBackup> {
+    // A store keeps whole seconds. Within one, the higher id is the volume that was created later.
+    all.sort_by_key(|it| std::cmp::Reverse((it.created_unix_ms, it.volume_id)));
+    let mut names = BTreeSet::new();
+    let earlier = all.extract_if(.., |it| !names.insert((it.cluster.clone(), it.volume.clone()))).collect();
+    all.reverse();
+    earlier
 }
 
 fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
@@ -87,6 +94,19 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn of_two_volumes_with_one_name_the_later_counts_also_within_a_second() {
+        for (times, kept) in [([1000, 2000], 2), ([2000, 1000], 1), ([1000, 1000], 2)] {
+            let of = |(volume_id, created_unix_ms)| VolumeBackup {
+                volume_id,
+                created_unix_ms,
+                ..Default::default()
+            };
+            let mut all = latest((1..).zip(times).map(of).collect());
+            assert_eq!((take_namesakes(&mut all).len(), all[0].volume_id), (1, kept), "{times:?}");
+        }
+    }
 
     #[test]
     fn the_latest_is_the_newest_usable_one_of_each_volume_of_each_cluster() {

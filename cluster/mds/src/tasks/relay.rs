@@ -122,7 +122,7 @@ impl Tasks {
         let id = self.context.ledger.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
         let is_own = |address: &Address| address.cluster == cluster && Some(address.volume) == id;
         backups.retain(|backup| volume.is_empty() || backup.volume == volume || is_own(&backup.address));
-        backups.sort_by_key(|backup| (backup.created_ms, backup.era));
+        backups.sort_by_key(|backup| (backup.created_ms, backup.address.volume, backup.era));
         Ok(backups)
     }
 
