@@ -5,7 +5,7 @@
 use crate::args::value;
 use crate::cluster::access;
 use crate::mds::MdsClient;
-use crate::mds::hosts::{Host, Hosts, Invitation};
+use crate::mds::hosts::{Host, Hosts, Invitation, Removal};
 use crate::output::{Output, ago, list, table, unix_ms, utc};
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
@@ -88,11 +88,14 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
         HostCommand::Rm { name, force } => {
-            let cut = client.remove_host(name.clone(), force).await?;
-            output.print(&json!({ "removed": name, "chunkservers": cut }), |_| match cut.is_empty() {
-                true => format!("host {name} is removed"),
-                false => format!("host {name} is removed; chunkservers that are cut off: {}", list(&cut)),
-            })
+            let describe = |Removal { removed, chunkservers }: &Removal| match chunkservers.is_empty() {
+                true => format!("host {removed} is removed"),
+                false => format!(
+                    "host {removed} is removed; chunkservers that are cut off: {}",
+                    list(chunkservers)
+                ),
+            };
+            access::print_change(&client.remove_host(name, force).await?, describe, output)
         }
         HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,
         HostCommand::Adopt { name, chunkservers } => {

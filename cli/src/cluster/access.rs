@@ -4,7 +4,7 @@
 
 use crate::args::value;
 use crate::mds::MdsClient;
-use crate::mds::hosts::Plain;
+use crate::mds::hosts::{Changed, Plain};
 use crate::output::{Output, list, utc};
 
 /// Commands that say who may connect without a certificate.
@@ -42,7 +42,22 @@ pub(super) async fn run(command: Command, mds: &[String], output: Output) -> any
         Command::Close { force } => client.close_cluster(force).await?,
         Command::Open { networks, seconds } => client.open_cluster(networks, seconds).await?,
     };
-    output.print(&plain, describe)
+    print_change(&plain, describe, output)
+}
+
+/// Prints a change of the policy, and warns of servers that may not know it.
+pub(crate) fn print_change<T: serde::Serialize>(
+    change: &Changed<T>,
+    human: impl FnOnce(&T) -> String,
+    output: Output,
+) -> anyhow::Result<()> {
+    if !change.unconfirmed.is_empty() {
+        output.warn(&format!(
+            "not confirmed by {}: a server that runs follows the old rules until it reaches a metadata server; check it, or stop it",
+            list(&change.unconfirmed)
+        ));
+    }
+    output.print(change, |change| human(&change.now))
 }
 
 pub(crate) fn describe(plain: &Plain) -> String {

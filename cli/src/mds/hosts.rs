@@ -53,6 +53,23 @@ pub(crate) struct Plain {
     pub(crate) until_unix_ms: Option<u64>,
 }
 
+/// A change of the policy.
+#[derive(Serialize)]
+pub(crate) struct Changed<T> {
+    #[serde(flatten)]
+    pub(crate) now: T,
+    /// Servers that may still follow the policy before it.
+    pub(crate) unconfirmed: Vec<String>,
+}
+
+/// A host that was removed.
+#[derive(Serialize)]
+pub(crate) struct Removal {
+    pub(crate) removed: String,
+    /// Those that are cut off.
+    pub(crate) chunkservers: Vec<u32>,
+}
+
 /// What `authority show` shows.
 #[derive(Debug, Serialize)]
 pub(crate) struct Authority {
@@ -70,7 +87,7 @@ pub(crate) struct Authority {
 impl MdsClient {
     /// Keeps the cluster's policy up to date in this process. It tells which chunkservers are revoked, or have no certificate yet.
     pub(crate) async fn follow_policy(&self) -> anyhow::Result<()> {
-        let process = hosts::Process { name: "spline", listen: None, cluster: Box::new(|| None) };
+        let process = hosts::Process { name: hosts::COMMAND, listen: None, cluster: Box::new(|| None) };
         hosts::follow_once(&self.leader, &process).await?;
         tokio::spawn(hosts::follow(Arc::clone(&self.leader), process));
         Ok(())
@@ -108,13 +125,11 @@ impl MdsClient {
         })
     }
 
-    /// Returns the chunkservers that are cut off.
-    pub(crate) async fn remove_host(&self, name: String, force: bool) -> anyhow::Result<Vec<u32>> {
-        let request = pb::RemoveHostRequest { name, force };
-        Ok(self
-            .change(request, |to, request| async { HostsClient::new(to).remove(request).await })
-            .await?
-            .chunkservers)
+    pub(crate) async fn remove_host(&self, name: String, force: bool) -> anyhow::Result<Changed<Removal>> {
+        let request = pb::RemoveHostRequest { name: name.clone(), force };
+        let pb::RemoveHostReply { chunkservers, unconfirmed } =
+            self.change(request, |to, request| async { HostsClient::new(to).remove(request).await }).await?;
+        Ok(Changed { now: Removal { removed: name, chunkservers }, unconfirmed })
     }
 
     /// No names mean all. Returns the hosts that will renew their keys.
@@ -133,22 +148,22 @@ impl MdsClient {
             .map(drop)
     }
 
-    pub(crate) async fn close_cluster(&self, force: bool) -> anyhow::Result<Plain> {
+    pub(crate) async fn close_cluster(&self, force: bool) -> anyhow::Result<Changed<Plain>> {
         let request = pb::CloseClusterRequest { force };
         self.ensure(request, |to, request| async { HostsClient::new(to).close(request).await })
             .await
-            .map(plain)
+            .map(changed)
     }
 
     pub(crate) async fn open_cluster(
         &self,
         networks: Vec<String>,
         seconds: Option<u32>,
-    ) -> anyhow::Result<Plain> {
+    ) -> anyhow::Result<Changed<Plain>> {
         let request = pb::OpenClusterRequest { networks, seconds: seconds.map_or(0, u64::from) };
         self.ensure(request, |to, request| async { HostsClient::new(to).open(request).await })
             .await
-            .map(plain)
+            .map(changed)
     }
 
     pub(crate) async fn authority(&self) -> anyhow::Result<Authority> {
@@ -190,6 +205,10 @@ fn host(pb: pb::HostInfo) -> Host {
 
 fn plain(pb: pb::PlainNetworks) -> Plain {
     Plain { closed: pb.networks.is_empty(), networks: pb.networks, until_unix_ms: moment(pb.until) }
+}
+
+fn changed(mut pb: pb::PlainNetworks) -> Changed<Plain> {
+    Changed { unconfirmed: std::mem::take(&mut pb.unconfirmed), now: plain(pb) }
 }
 
 fn authority(pb: pb::AuthorityInfo) -> Authority {

@@ -21,6 +21,9 @@ const EVERY: Duration = Duration::from_secs(1);
 /// Longest wait for an answer. A renewal is synced on a majority.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 
+/// The name under which a command reports while it reads or writes chunks. It ends without notice.
+pub const COMMAND: &str = "spline";
+
 /// A server's process, as it reports itself.
 pub struct Process {
     /// `gateway`, `chunkserver`, `worker` or `mds`. The last takes the policy from its own state, not from answers.

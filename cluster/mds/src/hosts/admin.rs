@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 const TOKEN_LIFE_MS: u64 = 3600 * 1000;
 /// Most networks that may speak plain text. Each new connection is compared with all.
 const NETWORKS_MAX: usize = 64;
+/// How long a change waits for the servers to confirm it. That takes two of their reports, and `spline` waits 10 s for the answer.
+const SPREAD_LIMIT: Duration = Duration::from_secs(5);
 
 /// A host that may join.
 pub struct Invited {
@@ -32,6 +34,21 @@ impl Context {
     /// Looks at the register and the reports.
     pub fn view<T>(&self, look: impl FnOnce(&View) -> T) -> T {
         self.ledger.peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
+    }
+
+    /// Waits until all servers follow the present policy, so that the answer to a change means that it is in force. Returns those that
+    /// have not confirmed it in time.
+    pub async fn spread_policy(&self) -> Vec<String> {
+        let (revision, end) =
+            (self.ledger.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
+        self.settle().await;
+        loop {
+            let behind = self.view(|view| view.behind(revision));
+            if behind.is_empty() || Instant::now() >= end {
+                return behind;
+            }
+            tokio::time::sleep(super::duties::LOOK_EVERY).await;
+        }
     }
 
     /// Waits until this leader has heard all running processes.

@@ -5,6 +5,7 @@
 use super::reports::{MEMORY, Report, Reports, outward};
 use crate::state::MetaState;
 use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain};
+use spline_rpc::hosts::COMMAND;
 use spline_trust::HostName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -101,6 +102,27 @@ impl View<'_> {
             if what.is_empty() { place } else { format!("{place} ({})", super::named(&Vec::from_iter(what))) }
         };
         all.into_iter().map(line).collect()
+    }
+
+    /// The servers whose last report names an older policy than `revision`, except those that the present one shuts out.
+    pub fn behind(&self, revision: u64) -> Vec<String> {
+        let register = self.state.register();
+        let is_let_in = |report: &Report| match &report.shown {
+            Some(shown) => register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation),
+            None => report.process.from.is_none_or(|from| register.plain.contains(from)),
+        };
+        let name = |report: &Report| match report
+            .shown
+            .as_ref()
+            .map(|shown| &shown.host)
+            .or(report.hostname.as_ref())
+        {
+            Some(host) => format!("{} on {host}", report.process),
+            None => report.process.to_string(),
+        };
+        let servers =
+            self.reports.all().map(|(report, _)| report).filter(|report| report.process.kind != COMMAND);
+        servers.filter(|report| report.revision < revision && is_let_in(report)).map(name).collect()
     }
 
     /// Metadata servers on other hosts that speak plain text, and could not go on with `next`.

@@ -59,7 +59,7 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.term().await?.context;
         self.serve("hosts.remove", async {
             let chunkservers = self.hosts.remove(context, parse(&asked.name)?, asked.force).await?;
-            Ok(pb::RemoveHostReply { chunkservers })
+            Ok(pb::RemoveHostReply { chunkservers, unconfirmed: context.spread_policy().await })
         })
         .await
     }
@@ -98,7 +98,10 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.term().await?.context;
         self.serve("hosts.close", async {
             self.hosts.close(context, asked.force).await?;
-            Ok(context.view(messages::plain))
+            Ok(pb::PlainNetworks {
+                unconfirmed: context.spread_policy().await,
+                ..context.view(messages::plain)
+            })
         })
         .await
     }
@@ -114,7 +117,10 @@ impl pb::hosts_server::Hosts for Service {
             known?;
             let time = (asked.seconds > 0).then(|| Duration::from_secs(asked.seconds));
             self.hosts.open(context, parse_all(&asked.networks)?, time).await?;
-            Ok(context.view(messages::plain))
+            Ok(pb::PlainNetworks {
+                unconfirmed: context.spread_policy().await,
+                ..context.view(messages::plain)
+            })
         })
         .await
     }

@@ -160,13 +160,16 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             host.join(invitation)?;
             load.wait_for_progress(SOME)?;
         }
-        stage.until_done(&["cluster", "close"])?;
+        // On a slow machine, a server may confirm it only after the command's time.
+        wait_until("all servers to confirm the close", RECOVERY_LIMIT, || {
+            Ok(stage.until_done(&["cluster", "close"])?["unconfirmed"][0].is_null().then_some(()))
+        })?;
         let (host, empty) = (&stage.hosts[GUESTS], tempfile::tempdir()?);
+        ensure!(!is_readable(host, &mut client)?, "data is readable on the network of a closed cluster");
         let without_key = ["volume", "ls", "--trust-dir", empty.path().to_str().context("a path")?];
         wait_until("plain text to be refused", RECOVERY_LIMIT, || {
             host.is_refused(&without_key, "join").map(Some)
         })?;
-        ensure!(!is_readable(host, &mut client)?, "data is readable on the network of a closed cluster");
 
         stage.until_done(&["cluster", "open", "--for", "1h"])?;
         wait_until("the way back", RECOVERY_LIMIT, || host.spline(&without_key).map(Some))?;

@@ -64,6 +64,25 @@ fn an_opening_is_for_its_networks_and_its_time() {
 }
 
 #[test]
+fn a_change_waits_for_all_servers_that_it_does_not_shut_out() {
+    let mut lab = open();
+    lab.admit(2);
+    for (host, kind, generation) in
+        [(1, "chunkserver", 1), (1, "spline", 1), (2, "gateway", 1), (3, "gateway", 0)]
+    {
+        lab.hear(host, kind, generation);
+    }
+    let behind = |lab: &Lab| lab.view().behind(lab.state.register().revision);
+    lab.must(HostCommand::Remove(name(2)));
+    assert_eq!(behind(&lab), ["chunkserver 10.0.0.1:6800 on host1", "gateway on host3"]);
+    lab.must(HostCommand::SetPlain(Plain::default(), [].into()));
+    lab.pass(60);
+    assert_eq!(behind(&lab), ["chunkserver 10.0.0.1:6800 on host1"], "a silent server may still run");
+    lab.hear(1, "chunkserver", 1);
+    assert!(behind(&lab).is_empty());
+}
+
+#[test]
 fn all_hosts_get_one_name_each() {
     let mut lab = open();
     lab.state

@@ -100,7 +100,11 @@ pub(super) fn certificate(
 
 pub(super) fn plain(view: &View) -> pb::PlainNetworks {
     let plain = &view.state.register().plain;
-    pb::PlainNetworks { networks: texts(&plain.networks), until: plain.until_ms.unwrap_or(0) / 1000 }
+    pb::PlainNetworks {
+        networks: texts(&plain.networks),
+        until: plain.until_ms.unwrap_or(0) / 1000,
+        unconfirmed: Vec::new(),
+    }
 }
 
 pub(super) fn list(view: &View) -> pb::ListHostsReply {
