@@ -48,13 +48,26 @@ impl Export {
     /// # Errors
     /// If it does not end.
     pub fn refused(dir: &Path, gateway: &Path, volume: &str) -> anyhow::Result<String> {
-        let mut export = Self::new(dir, "-refused", gateway, volume, false)?;
-        export.nebd.start()?;
+        Self::new(dir, "-refused", gateway, volume, false)?.log_of_refusal()
+    }
+
+    /// As [`Self::refused`], with `--force`.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn refused_by_force(dir: &Path, gateway: &Path, volume: &str) -> anyhow::Result<String> {
+        let mut export = Self::new(dir, "-forced", gateway, volume, false)?;
+        export.nebd.add_arguments(&["--force"]);
+        export.log_of_refusal()
+    }
+
+    fn log_of_refusal(mut self) -> anyhow::Result<String> {
+        self.nebd.start()?;
         wait_until("nebd to be refused", START_LIMIT, || {
-            ensure!(!export.nebd.is_running()?, "still runs:\n{}", export.nebd.log_tail());
+            ensure!(!self.nebd.is_running()?, "still runs:\n{}", self.nebd.log_tail());
             Ok(Some(()))
         })?;
-        export.nebd.log()
+        self.nebd.log()
     }
 
     pub(crate) fn new(

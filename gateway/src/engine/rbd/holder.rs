@@ -86,7 +86,7 @@ impl Holder {
         let failed = |error| refused(volume.as_str(), &error);
         let last = self.last(opened, volume)?;
         let plan = match without_lock {
-            true => self.plan_without_lock(opened, volume, last, wanted.force)?,
+            true => self.plan_without_lock(volume, last.clone(), wanted.force)?,
             false => {
                 let owner = opened.image.owner().map_err(failed)?;
                 let watchers = opened.image.watchers().map_err(failed)?;
@@ -94,9 +94,8 @@ impl Holder {
                     owner.as_ref().is_some_and(|owner| watchers.iter().any(|one| one.address == owner.0));
                 let is_closed = last.as_ref().is_some_and(|last| self.known.is_released(image, last.epoch));
                 let owner = owner.map(|owner| (owner.clone(), self.known.whose(&owner.0)));
-                let plan =
-                    Found { owner, is_watched, last, is_closed }.plan(self.known.place(), wanted.force);
-                plan.map_err(|InUse(owner)| in_use(volume, &owner))?
+                let found = Found { owner, is_watched, last: last.clone(), is_closed };
+                found.plan(self.known.place(), wanted.force).map_err(|InUse(owner)| in_use(volume, &owner))?
             }
         };
         if let Some(resumed) = wanted.resumes.filter(|resumed| *resumed < plan.since && !wanted.read_only) {
@@ -106,7 +105,11 @@ impl Holder {
                 plan.since
             )));
         }
-        if !without_lock {
+        if without_lock {
+            if let Some(last) = last.filter(|_| plan.from.is_some()) {
+                self.fence(opened, &last, &plan).map_err(failed)?;
+            }
+        } else {
             if let Some(owner) = &plan.from {
                 info!(%volume, client = owner.0, "takes the image's lock away from a client");
                 if plan.since < plan.epoch {
@@ -135,14 +138,7 @@ impl Holder {
         since: Epoch,
         state: State,
     ) -> Result<Record, RbdError> {
-        let record = Record {
-            epoch,
-            since,
-            state,
-            client: opened.connection.address().to_owned(),
-            place: self.known.place().to_owned(),
-            gateway: self.gateway.clone(),
-        };
+        let record = self.record(epoch, since, state, opened.connection.address());
         self.known.note(image, record.epoch, true);
         super::takeover::offer(opened, epoch)?;
         self.store(opened, &record)?;
@@ -156,10 +152,9 @@ impl Holder {
         last.map_err(|error| OpenError::NotFound(format!("volume={volume}: {error}")))
     }
 
-    /// Without a lock only the record tells who has the image. What is left of a dead process of this gateway is fenced by its address.
+    /// Without a lock only the record tells who has the image.
     fn plan_without_lock(
         &self,
-        opened: &Opened,
         volume: &VolumeName,
         last: Option<Record>,
         force: bool,
@@ -167,16 +162,30 @@ impl Holder {
         let open = last.as_ref().filter(|last| last.state != State::Closed);
         let owner = open.map(|last| (Owner(last.client.clone()), self.whose(last)));
         let found = Found { owner, is_watched: true, last, is_closed: true };
-        let plan = found.plan(self.known.place(), force).map_err(|InUse(owner)| in_use(volume, &owner))?;
-        if let Some(owner) = &plan.from {
-            let fenced = opened.connection.client().fence(&owner.0);
-            fenced.map_err(|error| refused(volume.as_str(), &error))?;
+        found.plan(self.known.place(), force).map_err(|InUse(owner)| in_use(volume, &owner))
+    }
+
+    /// Shuts out the client of the `last` session of an image without a lock.
+    fn fence(&self, opened: &Opened, last: &Record, plan: &Plan) -> Result<(), RbdError> {
+        let fence = || opened.connection.client().fence(&last.client);
+        if self.whose(last) == Whose::Before {
+            // It is dead, and storing would wait five seconds for it to hear of that.
+            return fence();
         }
-        Ok(plan)
+        // Its gateway connects anew at once and goes by the record, so that comes first. It still names the old client, for whoever comes
+        // next if this process dies in between.
+        self.store(opened, &self.record(plan.epoch, plan.since, State::Open, &last.client))?;
+        fence().or_else(|error| self.store(opened, last).and(Err(error)))
+    }
+
+    fn record(&self, epoch: Epoch, since: Epoch, state: State, client: &str) -> Record {
+        let (place, gateway) = (self.known.place().to_owned(), self.gateway.clone());
+        Record { epoch, since, state, client: client.to_owned(), place, gateway }
     }
 
     fn whose(&self, last: &Record) -> Whose {
-        if last.place == self.known.place() { Whose::Before } else { Whose::Foreign }
+        let is_ours = last.place == self.known.place() && self.known.whose(&last.client) != Whose::Foreign;
+        if is_ours { Whose::Before } else { Whose::Foreign }
     }
 
     fn store(&self, opened: &Opened, record: &Record) -> Result<(), RbdError> {
@@ -202,14 +211,11 @@ impl Holder {
 
     /// Goes on with a session through another client, to which the one before has given the image back, or which was shut out. Returns
     /// false if somebody else has had the image meanwhile.
-    pub(super) fn go_on(
-        &self,
-        opened: &Opened,
-        volume: &VolumeName,
-        image: Identity,
-        record: &Record,
-    ) -> Result<bool, RbdError> {
+    pub(super) fn go_on(&self, opened: &Opened, image: Identity, record: &Record) -> Result<bool, RbdError> {
         if record.state != State::Locked {
+            if !is_last(opened, record)? {
+                return Ok(false);
+            }
             // Without a lock, others go by the record, and the next process fences this client by it.
             let client = opened.connection.address().to_owned();
             return self.store(opened, &Record { client, ..record.clone() }).map(|()| true);
@@ -232,10 +238,15 @@ impl Holder {
         }
         opened.image.lock()?;
         self.known.note(image, record.epoch, true);
-        // Somebody may have had the lock for a moment.
-        let last = self.last(opened, volume).ok().flatten();
-        Ok(last.is_some_and(|last| (last.epoch, last.place) == (record.epoch, record.place.clone())))
+        // Somebody may have had the lock for a moment. After an error the image is closed, which gives the lock back.
+        is_last(opened, record).inspect_err(|_| self.known.note(image, record.epoch, false))
     }
+}
+
+/// Whether no other session has begun after this one.
+fn is_last(opened: &Opened, session: &Record) -> Result<bool, RbdError> {
+    let last = opened.image.metadata(record::KEY)?.and_then(|text| text.parse::<Record>().ok());
+    Ok(last.is_some_and(|last| last.epoch == session.epoch && last.place == session.place))
 }
 
 /// Takes the lock away from a client, unless it has lost the lock already.

@@ -355,9 +355,7 @@ impl Volume {
                     }
                 };
                 let goes_on = match &volume.record {
-                    Some(record) => {
-                        volume.holder.go_on(&opened, &volume.name, volume.traits.identity, record)?
-                    }
+                    Some(record) => volume.holder.go_on(&opened, volume.traits.identity, record)?,
                     None => true,
                 };
                 Ok::<_, RbdError>(goes_on.then_some(opened))

@@ -9,6 +9,7 @@ use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, ver
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Ceph, Export, Rig, Stalls, rounds, tempdir, wait_until};
 use std::io::Write;
+use std::path::Path;
 
 /// Answers to wait for before and after a fault.
 const PROGRESS: u64 = 200;
@@ -16,6 +17,8 @@ const PROGRESS: u64 = 200;
 const FEW: u64 = 20;
 /// Images that are handed over together.
 const MANY: usize = 20;
+const OSD_RIGHTS: &str = "profile rbd pool=rbd";
+const UNLOCKED: &str = "without_lock = [\"rbd/unlocked\"]\n";
 
 type Case = fn(&mut Rig, &mut Stalls) -> anyhow::Result<()>;
 
@@ -57,6 +60,13 @@ fn ceph(rig: &mut Rig) -> anyhow::Result<&mut Ceph> {
 /// Another host's gateway for the same images, with more settings for them.
 fn other_host(rig: &mut Rig, more: &str) -> anyhow::Result<Rig> {
     Rig::file_with(&format!("{}{more}", ceph(rig)?.section()))
+}
+
+/// Creates a user that may not shut out other clients, with its key in `dir`. Returns the section for a gateway's config.
+fn weak_user(ceph: &Ceph, name: &str, dir: &Path) -> anyhow::Result<String> {
+    let (client, keyring) = (format!("client.{name}"), dir.join("keyring").display().to_string());
+    ceph.ceph(&["auth", "get-or-create", &client, "mon", "allow r", "osd", OSD_RIGHTS, "-o", &keyring])?;
+    Ok(format!("[[ceph]]\nuser = {name:?}\nconfig_file = {:?}\nkeyring = {keyring:?}\n", ceph.config()))
 }
 
 /// Each reads all blocks at the end, so they do it at the same time.
@@ -194,35 +204,41 @@ fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     load.finish().map(drop)
 }
 
-fn without_a_lock(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
+fn without_a_lock(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let size = format!("{EXPORT_BYTES}B");
     ceph(rig)?.rbd(&["create", "--size", &size, "--image-feature", "layering", "unlocked"]).run()?;
     let said = Export::refused(rig.dir(), &rig.gateway_socket(), "rbd:rbd/unlocked")?;
     ensure!(said.contains("rbd feature enable rbd/unlocked exclusive-lock"), "{said}");
-    let mut other = other_host(rig, "without_lock = [\"rbd/unlocked\"]\n")?;
+    let mut other = other_host(rig, UNLOCKED)?;
     let export = other.export("rbd:rbd/unlocked", false)?;
     let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
     load.wait_for_progress(PROGRESS)?;
     other.gateway_mut().restart()?;
     load.wait_for_progress(PROGRESS)?;
+    stalls.add("gateway killed, no lock", load.longest_wait());
+
+    // An attempt that fails must leave the image to its holder.
+    let dir = tempdir()?;
+    let weak = Rig::file_with(&(weak_user(ceph(rig)?, "feeble", dir.path())? + UNLOCKED))?;
+    let said = Export::refused_by_force(weak.dir(), &weak.gateway_socket(), &export.volume)?;
+    ensure!(said.contains("Ceph's user has not the rights"), "{said}");
     other.upgrade(None)?;
     load.wait_for_progress(PROGRESS)?;
-    let third = other_host(rig, "without_lock = [\"rbd/unlocked\"]\n")?;
+
+    let third = other_host(rig, UNLOCKED)?;
     let said = Export::refused(third.dir(), &third.gateway_socket(), "rbd:rbd/unlocked")?;
     ensure!(said.contains("another Ceph client has the image"), "{said}");
-    load.finish().map(drop)
+    load.threaten();
+    let second = Export::start_by_force(third.dir(), &third.gateway_socket(), &export.volume)?;
+    verify(&second.socket, &second.volume, &mut load.end_of_tenure()?)
 }
 
 /// A gateway can not take the lock of its dead predecessor then. Guests wait until the user has the right.
 fn without_the_right_to_shut_out(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let dir = tempdir()?;
-    let (keyring, osd) = (dir.path().join("keyring").display().to_string(), "profile rbd pool=rbd");
     let ceph = ceph(rig)?;
-    ceph.ceph(&["auth", "get-or-create", "client.weak", "mon", "allow r", "osd", osd, "-o", &keyring])?;
     ceph.rbd(&["create", "--size", &format!("{EXPORT_BYTES}B"), "weak"]).run()?;
-    let section =
-        format!("[[ceph]]\nuser = \"weak\"\nconfig_file = {:?}\nkeyring = {keyring:?}\n", ceph.config());
-    let mut weak = Rig::file_with(&section)?;
+    let mut weak = Rig::file_with(&weak_user(ceph, "weak", dir.path())?)?;
     let export = weak.export("rbd:rbd/weak", false)?;
     let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
     load.wait_for_progress(PROGRESS)?;
@@ -230,7 +246,7 @@ fn without_the_right_to_shut_out(rig: &mut Rig, _: &mut Stalls) -> anyhow::Resul
     wait_until("the gateway to say so", RECOVERY_LIMIT, || {
         Ok(weak.gateway().log()?.contains("Ceph's user has not the rights").then_some(()))
     })?;
-    ceph.ceph(&["auth", "caps", "client.weak", "mon", "profile rbd", "osd", osd])?;
+    ceph.ceph(&["auth", "caps", "client.weak", "mon", "profile rbd", "osd", OSD_RIGHTS])?;
     load.wait_for_progress(PROGRESS)?;
     load.finish().map(drop)
 }
