@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -95,7 +95,7 @@ impl Listener {
             .with_context(|| format!("listen on {}", path.display()))?;
         let found = rustix::fs::lstat(path).with_context(|| format!("look at {}", path.display()))?;
         let file = SocketFile { path: path.to_owned(), identity: identity(&found) };
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(SOCKET_MODE))?;
+        listening::set_mode(path, SOCKET_MODE)?;
         Ok(Self::Unix(socket.into(), file))
     }
 

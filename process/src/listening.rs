@@ -2,10 +2,12 @@
 //!
 //! Called before a socket is bound whose file may be left from an earlier process. Must not know: the protocol on the socket.
 
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
-use std::fs::Permissions;
+use std::fs::{File, Permissions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -40,9 +42,27 @@ pub fn replace(path: &Path, mode: u32) -> io::Result<UnixListener> {
     let fresh = PathBuf::from(fresh);
     let _ = std::fs::remove_file(&fresh);
     let listener = UnixListener::bind(&fresh)?;
-    std::fs::set_permissions(&fresh, Permissions::from_mode(mode))?;
+    set_mode(&fresh, mode)?;
     std::fs::rename(&fresh, path)?;
     Ok(listener)
+}
+
+/// Sets the mode of a socket's file. Root binds in directories that other users write, so a link in the socket's place is not followed.
+///
+/// # Errors
+/// Those of the file system, or that the file is no socket.
+pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    let file =
+        File::from(rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    if !file.metadata()?.file_type().is_socket() {
+        return Err(io::Error::other(format!(
+            "another process has replaced the socket: path={}",
+            path.display()
+        )));
+    }
+    // fchmod refuses such a descriptor. Without /proc only the name is left.
+    let held = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    std::fs::set_permissions(if held.exists() { &held } else { path }, Permissions::from_mode(mode))
 }
 
 /// Opens `admin_socket` of the config, by which users of this host reach this process; `None` if the path is empty. The process also runs
@@ -78,6 +98,16 @@ fn open(path: &Path) -> io::Result<UnixListener> {
 mod tests {
     use super::*;
     use std::os::unix::net::UnixDatagram;
+
+    #[test]
+    fn a_mode_is_not_set_through_a_link() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (private, link) = (dir.path().join("private.sock"), dir.path().join("x.sock"));
+        replace(&private, 0o600).expect("binds");
+        std::os::unix::fs::symlink(&private, &link).expect("links");
+        set_mode(&link, FOR_PEOPLE).expect_err("is refused");
+        assert_eq!(private.metadata().expect("is there").permissions().mode() & 0o777, 0o600);
+    }
 
     #[test]
     fn people_have_a_socket_where_one_can_be_made() {
