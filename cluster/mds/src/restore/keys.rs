@@ -71,3 +71,18 @@ pub(super) fn certify_process(keys: &Keys, register: &Register, config: &Config)
     })?);
     Ok(std::fs::remove_dir_all(dir)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_key_file_that_was_named_must_be_readable() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (backup, key) = (dir.path().join("today"), dir.path().join("today.key"));
+        // Not even root can read this as a file.
+        std::fs::create_dir(&key).expect("creates");
+        assert!(read(Source::Path(&backup), None, dir.path()).expect("goes on").is_empty());
+        read(Source::Path(&backup), Some(&key), dir.path()).expect_err("is refused");
+    }
+}
