@@ -37,7 +37,7 @@ impl Context {
     }
 
     /// Waits until all servers follow the present policy, so that the answer to a change means that it is in force. Returns those that
-    /// have not confirmed it in time.
+    /// have not confirmed it in time, or never can.
     pub async fn spread_policy(&self) -> Vec<String> {
         let (revision, end) =
             (self.ledger.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
@@ -45,7 +45,7 @@ impl Context {
         loop {
             let behind = self.view(|view| view.behind(revision));
             if behind.is_empty() || Instant::now() >= end {
-                return behind;
+                return [behind, self.view(|view| view.left_open(revision))].concat();
             }
             tokio::time::sleep(super::duties::LOOK_EVERY).await;
         }

@@ -106,23 +106,32 @@ impl View<'_> {
 
     /// The servers whose last report names an older policy than `revision`, except those that the present one shuts out.
     pub fn behind(&self, revision: u64) -> Vec<String> {
+        self.older_than(revision, |report| self.lets_in(report))
+    }
+
+    /// Those that it shuts out, and whose ports stay open to anybody, because they have no certificate and will never hear of it.
+    pub fn left_open(&self, revision: u64) -> Vec<String> {
+        self.older_than(revision, |report| {
+            report.shown.is_none() && report.process.listen.is_some() && !self.lets_in(report)
+        })
+    }
+
+    fn lets_in(&self, report: &Report) -> bool {
         let register = self.state.register();
-        let is_let_in = |report: &Report| match &report.shown {
+        match &report.shown {
             Some(shown) => register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation),
             None => report.process.from.is_none_or(|from| register.plain.contains(from)),
-        };
-        let name = |report: &Report| match report
-            .shown
-            .as_ref()
-            .map(|shown| &shown.host)
-            .or(report.hostname.as_ref())
-        {
-            Some(host) => format!("{} on {host}", report.process),
-            None => report.process.to_string(),
+        }
+    }
+
+    fn older_than(&self, revision: u64, counts: impl Fn(&Report) -> bool) -> Vec<String> {
+        let name = |report: &Report| {
+            let host = report.shown.as_ref().map(|shown| &shown.host).or(report.hostname.as_ref());
+            host.map_or_else(|| report.process.to_string(), |host| format!("{} on {host}", report.process))
         };
         let servers =
             self.reports.all().map(|(report, _)| report).filter(|report| report.process.kind != COMMAND);
-        servers.filter(|report| report.revision < revision && is_let_in(report)).map(name).collect()
+        servers.filter(|report| report.revision < revision && counts(report)).map(name).collect()
     }
 
     /// Metadata servers on other hosts that speak plain text, and could not go on with `next`.

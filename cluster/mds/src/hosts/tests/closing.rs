@@ -83,6 +83,17 @@ fn a_change_waits_for_all_servers_that_it_does_not_shut_out() {
 }
 
 #[test]
+fn a_server_that_is_shut_out_with_an_open_port_is_named_but_not_awaited() {
+    let mut lab = open();
+    lab.hear(3, "chunkserver", 0);
+    lab.hear(3, "gateway", 0);
+    lab.must(HostCommand::SetPlain(Plain::default(), [].into()));
+    let revision = lab.state.register().revision;
+    assert_eq!(lab.view().left_open(revision), ["chunkserver 10.0.0.3:6800 on host3"]);
+    assert!(lab.view().behind(revision).is_empty());
+}
+
+#[test]
 fn all_hosts_get_one_name_each() {
     let mut lab = open();
     lab.state
