@@ -7,7 +7,7 @@ use crate::refusal::Refusal;
 use messages::{parse, parse_all, texts};
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
-use spline_trust::{Generation, Policy, Role};
+use spline_trust::{Generation, HostName, Policy, Role};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
@@ -55,10 +55,17 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::RemoveHostRequest>,
     ) -> Result<Response<pb::RemoveHostReply>, Status> {
+        let who = Who::of(&request);
         let asked = request.into_inner();
         let context = &self.term().await?.context;
         self.serve("hosts.remove", async {
-            let chunkservers = self.hosts.remove(context, parse(&asked.name)?, asked.force).await?;
+            let name: HostName = parse(&asked.name)?;
+            if who.address.is_some() && who.host.is_some_and(|host| host.name == name) {
+                return Err(Refusal::precondition(format!(
+                    "a host can not remove itself, because it would not get the answer; run this on another host: host={name}"
+                )));
+            }
+            let chunkservers = self.hosts.remove(context, name, asked.force).await?;
             Ok(pb::RemoveHostReply { chunkservers, unconfirmed: context.spread_policy().await })
         })
         .await

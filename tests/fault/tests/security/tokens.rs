@@ -185,6 +185,7 @@ fn after_a_join_servers_and_commands_find_the_cluster() -> Result<()> {
     // The command line itself must not count as a speaker of plain text.
     assert_eq!(host.spline("cluster open --for 1h 192.0.2.0/24")?["networks"], json!(["192.0.2.0/24"]));
     assert_eq!(host.soon("cluster close")?["closed"], true);
+    refused(host.spline("host rm two"), "on another host")?;
     assert_eq!(first.spline("host rm two")?["chunkservers"], json!([1]));
     wait_until("the host to be refused", LIMIT, || refused(host.spline("volume ls"), "revoked").map(Some))
 }
