@@ -194,11 +194,18 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn removed_host(stage: &Stage, servers: [Server; 2]) -> Result<()> {
+fn removed_host(stage: &mut Stage, servers: [Server; 2]) -> Result<()> {
     let gateway = stage.trust("gateway")?;
-    stage.cluster.spline(&["host", "rm", "gateway"])?;
+    stage.cluster.chunkservers[2].stop()?;
+    let unconfirmed = stage.cluster.spline(&["host", "rm", "gateway"])?["unconfirmed"].to_string();
+    stage.cluster.chunkservers[2].cont()?;
+    ensure!(unconfirmed.contains("on chunkserver3"), "a suspended server is not named: {unconfirmed}");
     for server in servers {
-        wait_until("the removal to arrive", RECOVERY_LIMIT, || Ok(server.ask(&gateway, 0, ping()).err()))?;
+        if unconfirmed.contains(&server.address.to_string()) {
+            wait_until("the removal to arrive", RECOVERY_LIMIT, || {
+                Ok(server.ask(&gateway, 0, ping()).err())
+            })?;
+        }
         server.refuses("revoked", "revoked", || server.ask(&gateway, 0, ping()))?;
     }
     Ok(())

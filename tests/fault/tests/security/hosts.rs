@@ -4,9 +4,13 @@ mod stage;
 
 use anyhow::{Context, Result, ensure};
 use spline_fault::workload::{RECOVERY_LIMIT, verify};
+use spline_harness::cluster::configured;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Tool, wait_until};
+use spline_trust::HostDir;
 use stage::{GUESTS, Host, Stage, VOLUME};
+use std::fs::File;
+use std::io::Write;
 use std::path::PathBuf;
 
 /// Requests after which the load counts as served.
@@ -86,7 +90,13 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         load.wait_for_progress(SOME)?;
         stage.hosts[0].spline(&["authority", "replace", "--wait", "90s"])?;
         load.wait_for_progress(SOME)?;
-        stage.hosts[GUESTS].is_refused(&as_thief, "certificate")?;
+        // The thief trusts the new authority too, so that the server is the one that refuses.
+        let renewed = HostDir::new(&keys).load()?.context("the host has no key")?;
+        let mut file = File::options().append(true).open(stolen.join("host.pem"))?;
+        renewed.authorities().iter().try_for_each(|authority| file.write_all(authority.pem().as_bytes()))?;
+        wait_until("the old authority to be refused", RECOVERY_LIMIT, || {
+            stage.hosts[GUESTS].is_refused(&as_thief, "refuses this host").map(Some)
+        })?;
 
         stage.hosts.iter_mut().for_each(Host::kill);
         (0..=GUESTS).try_for_each(|at| stage.start(at, None))?;
@@ -116,6 +126,22 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
     })
 }
 
+#[test]
+fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
+    played(|stage| {
+        stage.start(0, None)?;
+        stage.hosts[1].join(&stage.until_done(&["host", "add", "two"])?[0])?;
+        let Host { network, dir, .. } = &stage.hosts[1];
+        let (disk, trust) = (dir.join("disk"), dir.join("trust"));
+        let config = format!("data_dir = {disk:?}\ntrust_dir = {trust:?}\nlisten = '127.0.0.1:6800'\n");
+        let mut server = configured(dir, "chunkserver", "spline-chunkserver", &config)?;
+        network.within(|| server.start())?;
+        wait_until("the remedy in its log", RECOVERY_LIMIT, || {
+            Ok(server.log()?.contains("set advertise").then_some(()))
+        })
+    })
+}
+
 /// `make soak` begins with the last release, and upgrades it. Otherwise the cluster is opened by a command.
 #[test]
 fn an_open_cluster_is_closed_under_load() -> Result<()> {
@@ -135,6 +161,10 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
                 load.wait_for_progress(SOME)?;
             }
             stage.until_done(&["cluster", "upgrade"])?;
+            stage.until_done(&["authority", "show"])?;
+            // With one, a host would take no policy from a later leader that has none.
+            let is_certified = |host: &Host| host.dir.join("trust/host.pem").exists();
+            ensure!(!stage.hosts.iter().any(is_certified), "the upgrade alone has made a certificate");
         }
         let mut client = Connection::open(&export.socket, VOLUME, RECOVERY_LIMIT)?;
         wait_until("plain text on the network", RECOVERY_LIMIT, || {

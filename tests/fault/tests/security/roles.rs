@@ -14,7 +14,7 @@ use spline_rpc::{channel, raw};
 use spline_trust::{Role, Trust};
 use std::error::Error;
 use std::io::Write;
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -196,7 +196,8 @@ fn a_caller_that_has_closed_is_not_root() -> anyhow::Result<()> {
         anyhow::Ok(stream)
     };
     mds.process.stop()?;
-    site.run(0, ORDINARY, async || create(b'a').map(drop))?;
+    // A child that another test is just starting may hold the socket too, so dropping it is not enough.
+    site.run(0, ORDINARY, async || Ok(create(b'a')?.shutdown(Shutdown::Both)?))?;
     mds.process.cont()?;
     wait_until("the refusal", LIMIT, || {
         Ok((connections_refused(&site, &mds, "local_user")? > 0.0).then_some(()))

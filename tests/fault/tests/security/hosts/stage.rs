@@ -42,7 +42,8 @@ impl Host {
     }
 
     pub(super) fn join(&self, invitation: &Value) -> Result<()> {
-        self.spline(&["join", FIRST_MDS, invitation["token"].as_str().context("no token")?]).map(drop)
+        let line = invitation["command"].as_str().context("no command")?;
+        self.spline(&line.split(' ').skip(1).collect::<Vec<_>>()).map(drop)
     }
 
     pub(super) fn kill(&mut self) {
