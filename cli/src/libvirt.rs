@@ -11,12 +11,13 @@ pub mod print;
 mod tags;
 
 use crate::args::GatewayAddress;
+use crate::args::value::{is_of_cluster, snapshot};
 use crate::exit::Refused;
 use crate::export::command::{Host, RuntimeDir};
 use crate::export::{self, managed};
 use crate::nebd::{LOOK_EVERY, files, last_words, status};
 use crate::output::Output;
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use disks::Disk;
 use std::path::{Path, PathBuf};
@@ -116,6 +117,15 @@ impl Hook {
     /// If this fails, libvirt calls `release`.
     fn prepare(&self, disks: &[Disk]) -> anyhow::Result<()> {
         let is_incoming = self.take_note()?;
+        // Even a reader has the volume's only session, and can not wait for it.
+        let is_bound =
+            |disk: &&Disk| disk.read_only && is_of_cluster(&disk.volume) && snapshot(&disk.volume).is_err();
+        if let Some(Disk { volume, .. }) = disks.iter().filter(|_| is_incoming).find(is_bound) {
+            bail!(
+                "a read-only disk can migrate only as a snapshot; run spline snapshot create {volume}@NAME, and give the domain that: \
+                 volume={volume}"
+            );
+        }
         for disk in disks {
             let spec =
                 export::spec(self.host.export(&disk.volume, disk.read_only), disk.listen(), is_incoming)?;

@@ -30,6 +30,11 @@ pub fn seconds(text: &str) -> Result<u32, String> {
     u32::try_from(seconds).map_err(|_| format!("duration is too long: value={text:?} limit={}s", u32::MAX))
 }
 
+/// Whether a name is that of something in the cluster, and not of a local file or an image of Ceph.
+pub fn is_of_cluster(text: &str) -> bool {
+    !text.starts_with(FILE) && !text.starts_with(RBD)
+}
+
 /// The name of a volume, and not of a snapshot.
 ///
 /// # Errors
@@ -51,7 +56,7 @@ pub fn volume(text: &str) -> Result<VolumeName, String> {
 pub fn snapshot(text: &str) -> Result<VolumeName, String> {
     let name: VolumeName = text.parse()?;
     match name.snapshot() {
-        _ if text.starts_with(FILE) || text.starts_with(RBD) => {
+        _ if !is_of_cluster(text) => {
             Err("this is for volumes of the cluster, not for local files or images of Ceph".into())
         }
         Some(_) => Ok(name),

@@ -121,6 +121,17 @@ fn a_migration_that_never_began_gives_a_later_start_no_right_to_take_over() -> a
 }
 
 #[test]
+fn a_read_only_volume_of_the_cluster_is_refused_with_the_remedy() -> anyhow::Result<()> {
+    let dir = tempdir()?;
+    let [host, _] = Libvirt::pair(dir.path())?;
+    host.sh(r#"echo "<domain><devices>$(spline nbd xml golden --hook)</devices></domain>" >web.xml"#)?;
+    host.sh("sed -i 's,</disk>,<readonly/>&,' web.xml")?;
+    let said = format!("{:#}", host.hook("migrate prepare").err().context("it is not refused")?);
+    ensure!(said.contains("spline snapshot create golden@NAME"), "{said}");
+    Ok(())
+}
+
+#[test]
 fn commands_are_repeatable_and_keep_a_lost_guest_from_its_volume() -> anyhow::Result<()> {
     let dir = tempdir()?;
     let [source, destination] = Libvirt::pair(dir.path())?;
