@@ -1,4 +1,4 @@
-//! A volume as `/dev/nbdX` of a guest that runs Spline itself. nebd and the gateway are killed while a file system on it is written.
+//! A volume or snapshot as `/dev/nbdX` of a guest that runs Spline itself. nebd and the gateway are killed while it is in use.
 
 use crate::scripts::script;
 use anyhow::ensure;
@@ -76,4 +76,15 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
     // Not with a macro, because the test harness would hide the table of a successful test.
     let _ = write!(std::io::stderr(), "\nfrom map to the first answer: {took}\n{stalls}");
     Ok(())
+}
+
+#[test]
+fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
+    let rig = Rig::file()?;
+    let disk = rig.export_to_guest(&programs(&rig)?, Shown::default())?;
+    let text = script(&[], include_str!("scripts/nbd_snapshot.sh"));
+    let machine = Machine { memory_kib: 2 << 20, ..Machine::new([(Path::new(&disk.socket), 2)]) };
+    let mut guest = Guest::start(rig.dir(), "nbd-snapshot", &machine, &text)?;
+    guest.wait_for("unmapped")?;
+    guest.finish().map(drop)
 }
