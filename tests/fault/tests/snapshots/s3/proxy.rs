@@ -75,18 +75,19 @@ struct State {
 }
 
 impl State {
-    /// For every other request the rarest fault that fits, and the repetition that is due.
+    /// The rarest fault that fits: at once if it never happened, else for every other request. And the repetition that is due.
     fn draw(&mut self, line: &str) -> (Option<Fault>, Option<Vec<u8>>) {
         let Some(dice) = &mut self.dice else { return (None, None) };
         let late = self.late.pop_if(|_| dice.random_ratio(1, 20));
-        if self.spared.remove(line) || dice.random_ratio(if line.contains('?') { 9 } else { 5 }, 10) {
+        let fitting = Fault::ALL.into_iter().filter(|fault| fault.fits(line));
+        let fault = fitting.min_by_key(|fault| self.counts.get(fault));
+        let has_happened = fault.is_none_or(|fault| self.counts.contains_key(&fault));
+        if self.spared.remove(line)
+            || has_happened && dice.random_ratio(if line.contains('?') { 9 } else { 5 }, 10)
+        {
             return (None, late);
         }
         self.spared.insert(line.into());
-        let fault = Fault::ALL
-            .into_iter()
-            .filter(|fault| fault.fits(line))
-            .min_by_key(|fault| self.counts.get(fault));
         (fault.inspect(|fault| *self.counts.entry(*fault).or_default() += 1), late)
     }
 }
