@@ -4,7 +4,7 @@
 //! script prints `beat` after each answered request; [`Guest::wait_for_beats`] and [`Guest::longest_gap`] evaluate that.
 
 use crate::qmp::Qmp;
-use crate::wait_until;
+use crate::{Tool, wait_until};
 use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
@@ -103,6 +103,16 @@ pub struct Guest {
     console: PathBuf,
     errors: PathBuf,
     qmp: PathBuf,
+}
+
+/// Makes an image of `qemu/guest-image` unless it is there, and returns its path. That needs the network, so a test calls this before it
+/// starts a guest in a [namespace](crate::network).
+///
+/// # Errors
+/// Why it can not be made.
+pub fn image(what: &str) -> anyhow::Result<PathBuf> {
+    let recipe = concat!(env!("CARGO_MANIFEST_DIR"), "/../../qemu/guest-image");
+    Ok(Tool::new(recipe).args([what]).run()?.trim().into())
 }
 
 impl Guest {

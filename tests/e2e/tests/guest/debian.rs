@@ -2,7 +2,7 @@
 //! at boot, and shuts down although that can not be reached any more.
 
 use anyhow::Context;
-use spline_harness::guest::{Boots, Machine};
+use spline_harness::guest::{self, Boots, Machine};
 use spline_harness::vhost::{Shown, VhostExport};
 use spline_harness::{Cluster, Guest, Tool, binaries};
 use std::path::{Path, PathBuf};
@@ -12,15 +12,13 @@ const VOLUME: &str = "root";
 /// A copy of guest-image's Debian with Spline installed.
 fn image(dir: &Path) -> anyhow::Result<PathBuf> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let recipe = repository.join("qemu/guest-image");
-    let made = |what| anyhow::Ok(Tool::new(&recipe.to_string_lossy()).args([what]).run()?.trim().to_owned());
     let copy = dir.join("root.img");
-    std::fs::copy(made("debian")?, &copy)?;
+    std::fs::copy(guest::image("debian")?, &copy)?;
     let programs = binaries::find("spline")?;
     let programs = programs.parent().context("a directory of binaries")?;
     Tool::new("sh")
         .args(["-euc", include_str!("scripts/install.sh"), "sh"])
-        .args([&copy, Path::new(&made("tools")?), &repository, programs])
+        .args([&copy, &guest::image("tools")?, &repository, programs])
         .run()
         .context("install Spline, which needs root")?;
     Ok(copy)

@@ -15,7 +15,7 @@ use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::moving::{Disk, Qemu};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::network::Namespace;
-use spline_harness::{Cluster, Export, Host, rounds, wait_until};
+use spline_harness::{Cluster, Export, Host, guest, rounds, wait_until};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -173,6 +173,7 @@ fn report(line: &str) {
 
 #[test]
 fn a_guest_moves_there_and_back() -> anyhow::Result<()> {
+    guest::image("tools")?;
     let switch = Namespace::with_switch()?;
     switch.within(|| {
         let plan = match rounds(0) {
