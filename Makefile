@@ -55,14 +55,12 @@ demo: cargo
 check:
 	$(MAKE) demo DEV=--check
 
-# Binaries and tests of the whole workspace are built together. Each dependency is then compiled once, with one set of features.
-# Many tests start a cluster of their own, which mostly waits. So two tests at a time suit even two processors.
 test: cargo tools
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	$(CARGO) clippy --workspace $(LONG_TESTS) --locked -- -D warnings
-	$(CARGO) build --workspace --bins --tests --locked
-	RUST_TEST_THREADS=2 $(CARGO) test --workspace --locked
+	CARGO=$(CARGO) tests/run
+	$(CARGO) test --workspace --doc --locked
 
 # Runs the power cuts and the tests with real processes on optimised binaries, with more rounds and larger images. Random tests
 # print their seed; SPLINE_SEED=... repeats it.

@@ -208,6 +208,9 @@ fn uuid() -> anyhow::Result<String> {
 /// # Errors
 /// Why they can not be installed.
 pub fn install(packages: &[&str]) -> anyhow::Result<()> {
+    // A second apt-get would fail, not wait.
+    let turn = std::fs::File::open("/var/lib/dpkg").context("this system has no dpkg")?;
+    turn.lock()?;
     let is_missing = |package: &&str| {
         let status = Command::new("dpkg-query").args(["-W", "-f", "${Status}", package]).output();
         !status.is_ok_and(|output| output.stdout.ends_with(b"ok installed"))

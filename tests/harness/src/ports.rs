@@ -15,7 +15,10 @@ const PORTS: std::ops::Range<u16> = 12_000..32_000;
 pub fn free(count: usize) -> std::io::Result<Vec<SocketAddr>> {
     // Different processes start at different ports, and a process never reuses a port.
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let width = PORTS.end - PORTS.start;
+    // Each lane of `tests/run` has half of the ports, because a port looks free while its server is restarted.
+    let width = (PORTS.end - PORTS.start) / 2;
+    let first =
+        PORTS.start + if std::env::var_os("SPLINE_LANE").is_some_and(|lane| lane == "1") { width } else { 0 };
     let begin = std::process::id().wrapping_mul(97) % u32::from(width);
     let mut held = Vec::new();
     for _ in 0..width {
@@ -23,7 +26,7 @@ pub fn free(count: usize) -> std::io::Result<Vec<SocketAddr>> {
             break;
         }
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + ((begin + u32::from(step)) % u32::from(width)) as u16;
+        let port = first + ((begin + u32::from(step)) % u32::from(width)) as u16;
         held.extend(TcpListener::bind((ADDRESS.get(), port)));
     }
     if held.len() < count {
