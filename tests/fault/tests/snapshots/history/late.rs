@@ -1,12 +1,13 @@
-//! A write that is stuck in the network during a cut, and arrives after the snapshot was read (`seal_before_read`).
+//! Messages that come late: a write that arrives after its snapshot was read (`seal_before_read`), and the list of living snapshots that
+//! arrives after a newer cut (`snapshot_never_changes`).
 
-use crate::stage::{close, connect};
+use crate::stage::{close, connect, content};
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::operator::insist;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
-use spline_harness::{Cluster, Export, Shape};
+use spline_harness::{Cluster, Export, Shape, wait_until};
 use std::path::Path;
 
 /// Makes a volume for that, because any newer write would shut the late one out too. `other` is the socket of a second gateway.
@@ -43,4 +44,38 @@ fn a_late_write_does_not_change_a_snapshot() {
         .expect("cluster");
     let (_gateway, other) = cluster.second_gateway().expect("a second gateway");
     stays_out(&cluster, &other, "disk").unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+/// The list of a deletion travels with the next heartbeat. Each round but the first begins right after one, and so has a second to be
+/// ahead of it.
+#[test]
+fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
+    const BYTES: usize = 4096;
+    let cluster = Cluster::start_as(&Shape { copysets: Some(1), default_times: true, ..Shape::default() })?
+        .upgraded()?;
+    cluster.create_volume("disk", "1M")?;
+    let export = cluster.export("disk", false)?;
+    let mut client = connect(&export)?;
+    let mut write = |byte| client.succeed(Kind::Write, 0, BYTES as u32, &[byte; BYTES]);
+    let dropped = || cluster.metric_of_all("spline_chunkserver_maps_dropped_total");
+    let rounds = [1, 2, 3].map(|round| (round, format!("disk@old{round}"), format!("disk@new{round}")));
+    for (round, old, _) in &rounds {
+        write(*round)?;
+        insist(&cluster, &["snapshot", "create", old])?;
+    }
+    for (round, old, new) in &rounds {
+        write(10 + round)?;
+        insist(&cluster, &["snapshot", "rm", old, "--yes"])?;
+        insist(&cluster, &["snapshot", "create", new])?;
+        write(0)?;
+        wait_until("three replicas to drop a map", RECOVERY_LIMIT, || {
+            Ok((dropped() >= f64::from(3 * round)).then_some(()))
+        })?;
+    }
+    for (round, _, new) in &rounds {
+        let found = content(&cluster, new)
+            .with_context(|| format!("a late list has ended a snapshot: name={new}"))?;
+        ensure!(found[..BYTES] == [10 + round; BYTES], "name={new}");
+    }
+    Ok(())
 }
