@@ -228,8 +228,9 @@ fn keys_change(stage: &Stage, load: &Workload) -> Result<String> {
     for _ in 1..rounds(1) {
         let broken = || cluster.metric_of_all("spline_raft_links_broken");
         let before = broken();
-        cluster.spline(&["host", "renew", "gateway", "chunkserver2", "chunkserver3"])?;
-        wait_until("all six links to be made anew", RECOVERY_LIMIT, || {
+        // A link between followers is down for up to a second. It is then made with the new keys, and needs a further renewal to break.
+        wait_until("six links to be made anew", RECOVERY_LIMIT, || {
+            cluster.spline(&["host", "renew", "gateway", "chunkserver2", "chunkserver3", "--wait", "60s"])?;
             Ok((broken() >= before + 6.0).then_some(()))
         })?;
         load.wait_for_progress(PROGRESS)?;
