@@ -33,6 +33,8 @@ fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
     // Linux 6.12 changes a device's size in another way. Its image and another boot take too long for `make test`.
     if rounds(USUAL_ROUNDS) > USUAL_ROUNDS {
         outlives(Suite::Trixie)?;
+        // This runs a whole cluster in the guest. Emulated, only the optimised binaries of `make soak` are fast enough.
+        a_snapshot_is_read_only_and_stays_the_same()?;
     }
     Ok(())
 }
@@ -78,7 +80,6 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
 fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
     let rig = Rig::file()?;
     let disk = rig.export_to_guest(&programs(&rig)?, Shown::default())?;
