@@ -71,6 +71,8 @@ pub enum Buffer<'a> {
 /// An open file or block device.
 #[derive(Debug)]
 pub struct Disk {
+    /// First, so that it is dropped while the file is open. Afterwards a new file may get the same number, and would count as damaged.
+    inode: Arc<Inode>,
     /// For IO through the page cache. If the disk may be written, the file's lock belongs to this open file.
     pub buffered: OwnedFd,
     /// For IO past the page cache, if that is wanted and the file system supports it.
@@ -80,7 +82,6 @@ pub struct Disk {
     pub syncs: OwnedFd,
     is_device: bool,
     alignment: Alignment,
-    inode: Arc<Inode>,
     /// Held during a sync of `syncs`.
     syncing: Mutex<()>,
 }
