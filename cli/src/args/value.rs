@@ -88,11 +88,11 @@ pub fn exported(text: &str) -> Result<String, String> {
 /// # Errors
 /// What is wrong with it, or where a local file has its limits.
 pub fn limited(text: &str) -> Result<VolumeName, String> {
-    match text.starts_with(FILE) || text.starts_with(RBD) {
-        true => Err(format!(
+    match is_of_cluster(text) {
+        false => Err(format!(
             "a local file or an image of Ceph has its limits in the gateway's config: add [[limit]] with volume = \"{text}\", then reload the gateway"
         )),
-        false => volume(text),
+        true => volume(text),
     }
 }
 
