@@ -169,11 +169,11 @@ impl Holder {
     fn fence(&self, opened: &Opened, last: &Record, plan: &Plan) -> Result<(), RbdError> {
         let fence = || opened.connection.client().fence(&last.client);
         if self.whose(last) == Whose::Before {
-            // It is dead, and storing would wait five seconds for it to hear of that.
+            // The client is dead. Storing a record first would wait five seconds for it, because librbd notifies all watchers.
             return fence();
         }
-        // Its gateway connects anew at once and goes by the record, so that comes first. It still names the old client, for whoever comes
-        // next if this process dies in between.
+        // The fenced gateway reconnects at once and reads the record, so the new session is stored before the fence. The record keeps the
+        // old client's address: if this process dies in between, the next one can still fence that client.
         self.store(opened, &self.record(plan.epoch, plan.since, State::Open, &last.client))?;
         fence().or_else(|error| self.store(opened, last).and(Err(error)))
     }
