@@ -35,7 +35,7 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/mds/tests/",
     "tests/bench/src/large_cluster/chunkservers.rs",
     "tests/bench/src/opener.rs",
-    "tests/fault/tests/metadata_servers.rs",
+    "tests/fault/tests/metadata/metadata_servers.rs",
     "tests/fault/tests/security/",
     "cli/src/gateway/admin.rs",
     "cli/src/mds.rs",

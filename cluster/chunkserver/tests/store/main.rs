@@ -1,6 +1,6 @@
 //! The store and the log together: power cuts under a real ext4, and a random model of three replicas.
 //!
-//! Tests: [`power_cuts`], [`model`], [`names`], [`eras`], [`takeover`]. They write [`change`]s to a [`server`], which has raft, or
+//! Tests: [`model`], [`names`], [`eras`], and the power cuts in [`system`]. They write [`change`]s to a [`server`], which has raft, or
 //! to a [`replica`], for which the test plays raft. [`history`] checks the data of a replica, [`audit`] the names of slots.
 //! [`volume`] adds snapshots, rollbacks and a layer to the model and to the power cuts.
 //!
@@ -14,11 +14,10 @@ mod fuse;
 mod history;
 mod model;
 mod names;
-mod power_cuts;
 mod recording;
 mod replica;
 mod server;
-mod takeover;
+mod system;
 mod volume;
 
 use rand::SeedableRng;

@@ -53,20 +53,24 @@ fn vhost_on_a_cluster() -> anyhow::Result<()> {
 }
 
 #[test]
-fn rbd_images() -> anyhow::Result<()> {
-    let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
-    let mut place = Place::ours(Front::Vhost, Rig::rbd(ceph, "")?);
-    try_all(&place, &BEHAVIOURS)?;
-    // tests/fault uses NBD, so that make soak alone tests everything twice.
-    if rounds(1) > 1 {
-        place.turn_to(Front::Nbd);
-        try_all(&place, &BEHAVIOURS)?;
-    }
-    Ok(())
-}
-
-#[test]
 fn vhost_of_qemu_storage_daemon() -> anyhow::Result<()> {
     let dir = tempdir()?;
     try_all(&Place::storage_daemon(dir.path()), &BEHAVIOURS)
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn rbd_images() -> anyhow::Result<()> {
+        let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
+        let mut place = Place::ours(Front::Vhost, Rig::rbd(ceph, "")?);
+        try_all(&place, &BEHAVIOURS)?;
+        // tests/fault uses NBD, so that make soak alone tests everything twice.
+        if rounds(1) > 1 {
+            place.turn_to(Front::Nbd);
+            try_all(&place, &BEHAVIOURS)?;
+        }
+        Ok(())
+    }
 }

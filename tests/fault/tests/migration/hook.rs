@@ -1,4 +1,4 @@
-//! `libvirt/hook`, called in libvirt's order, and `spline export`. A script plays virsh; tests/e2e/tests/libvirt has the real one.
+//! `libvirt/hook`, called in libvirt's order, and `spline export`. A script plays virsh; tests/e2e/tests/soak has the real one.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;

@@ -63,40 +63,6 @@ fn admits(server: Server, trust: &Trust, id: u32) -> Result<()> {
     wait_until("a caller to be admitted", RECOVERY_LIMIT, || server.ask(trust, id, ping()).map(|_| Some(())))
 }
 
-#[test]
-fn chunkservers_and_workers_refuse_whoever_lacks_the_right() -> Result<()> {
-    let here = Namespace::with_switch()?;
-    let elsewhere = here.attach(2)?;
-    here.within(|| {
-        Stage::play(|stage| {
-            stage.add_fourth()?;
-            // A caller without a certificate only talks to hosts that have the role mds.
-            let config = stage.keys.join(&stage.cluster, "worker", "gateway,mds")?;
-            let process = stage
-                .cluster
-                .start_worker(&format!("{config}metrics_listen = \"{}\"\n", ports::free(1)?[0]))?;
-            let worker =
-                Server::of(&stage.cluster.dir().join(format!("{}.toml", process.name())), Role::Gateway, 0)?;
-            let servers = [stage.chunkserver(0)?, worker];
-            for role in ["mds", "admin"] {
-                stage.keys.join(&stage.cluster, role, role)?;
-            }
-            servers.iter().try_for_each(|server| outsiders(stage, *server, &elsewhere))?;
-            wrong_ids(stage, worker)?;
-            wrong_requests(stage)?;
-            removed_host(stage, servers)?;
-
-            stage.cluster.mds.kill9()?;
-            stage.cluster.chunkservers[0].restart()?;
-            admits(servers[0], &Trust::none(), 0)?;
-            let removed = stage.trust("gateway")?;
-            servers[0]
-                .refuses("revoked", "revoked", || servers[0].ask(&removed, 0, ping()))
-                .context("after a restart on its own")
-        })
-    })
-}
-
 fn outsiders(stage: &Stage, server: Server, elsewhere: &Namespace) -> Result<()> {
     let (none, gateway) = (Trust::none(), stage.trust("gateway")?);
     admits(server, &none, 0)?;
@@ -278,4 +244,45 @@ fn replicas_change(stage: &mut Stage, load: &Workload) -> Result<()> {
     let [plain, tls] = certified::frames(cluster);
     ensure!(plain < 1.0 && tls > 0.0, "plain={plain} tls={tls}");
     Ok(())
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn chunkservers_and_workers_refuse_whoever_lacks_the_right() -> Result<()> {
+        let here = Namespace::with_switch()?;
+        let elsewhere = here.attach(2)?;
+        here.within(|| {
+            Stage::play(|stage| {
+                stage.add_fourth()?;
+                // A caller without a certificate only talks to hosts that have the role mds.
+                let config = stage.keys.join(&stage.cluster, "worker", "gateway,mds")?;
+                let process = stage
+                    .cluster
+                    .start_worker(&format!("{config}metrics_listen = \"{}\"\n", ports::free(1)?[0]))?;
+                let worker = Server::of(
+                    &stage.cluster.dir().join(format!("{}.toml", process.name())),
+                    Role::Gateway,
+                    0,
+                )?;
+                let servers = [stage.chunkserver(0)?, worker];
+                for role in ["mds", "admin"] {
+                    stage.keys.join(&stage.cluster, role, role)?;
+                }
+                servers.iter().try_for_each(|server| outsiders(stage, *server, &elsewhere))?;
+                wrong_ids(stage, worker)?;
+                wrong_requests(stage)?;
+                removed_host(stage, servers)?;
+
+                stage.cluster.mds.kill9()?;
+                stage.cluster.chunkservers[0].restart()?;
+                admits(servers[0], &Trust::none(), 0)?;
+                let removed = stage.trust("gateway")?;
+                servers[0]
+                    .refuses("revoked", "revoked", || servers[0].ask(&removed, 0, ping()))
+                    .context("after a restart on its own")
+            })
+        })
+    }
 }

@@ -1,13 +1,8 @@
 //! Who may connect to a cluster, and what they may do.
 
+mod audit;
 mod chunks;
 mod nbd_tls;
-mod plain_nbd;
-
-mod audit;
-mod floods;
-mod hosts;
+mod nebd_confinement;
 mod porter;
-mod register;
-mod roles;
-mod tokens;
+mod system;

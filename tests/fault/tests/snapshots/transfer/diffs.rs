@@ -139,12 +139,16 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
     it.sh.refuses("volume load diff vm1", 3, "deleted volume")
 }
 
-#[test]
-fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
-    let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
-    let sh = Shell(stage::start()?);
-    let script = |text: &str| sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()));
-    script(
+mod system {
+    use super::*;
+
+    #[test]
+    fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
+        let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
+        let sh = Shell(stage::start()?);
+        let script =
+            |text: &str| sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()));
+        script(
         "head -c 1M /dev/urandom > a; truncate -s 16M a; head -c 1M /dev/urandom >> a; rbd import a old; rbd snap create old@a
          rbd resize old --size 8M --allow-shrink; rbd resize old --size 24M
          rbd bench old --io-type write --io-pattern rand --io-size 1536 --io-total 48K
@@ -157,16 +161,17 @@ fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
          rbd export new@a - | cmp - a; rbd export new@b - | cmp - b
          rbd export --export-format 2 old all",
     )?;
-    sh.refuses("volume load all vm2", 1, "export-diff")?;
-    // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the rest.
-    let all = std::fs::read(sh.0.dir().join("all"))?;
-    let starts: Vec<_> =
-        (0..all.len()).filter(|at| all[*at..].starts_with(b"rbd diff v2\n")).chain([all.len()]).collect();
-    for diff in starts.windows(2) {
-        std::fs::write(sh.0.dir().join("diff"), &all[diff[0]..diff[1]])?;
-        sh.json("volume load diff vm2")?;
+        sh.refuses("volume load all vm2", 1, "export-diff")?;
+        // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the rest.
+        let all = std::fs::read(sh.0.dir().join("all"))?;
+        let starts: Vec<_> =
+            (0..all.len()).filter(|at| all[*at..].starts_with(b"rbd diff v2\n")).chain([all.len()]).collect();
+        for diff in starts.windows(2) {
+            std::fs::write(sh.0.dir().join("diff"), &all[diff[0]..diff[1]])?;
+            sh.json("volume load diff vm2")?;
+        }
+        [("vm1@a", "a"), ("vm1@b", "b"), ("vm2@a", "a"), ("vm2", "b")]
+            .iter()
+            .try_for_each(|(name, file)| compare(&sh, name, file))
     }
-    [("vm1@a", "a"), ("vm1@b", "b"), ("vm2@a", "a"), ("vm2", "b")]
-        .iter()
-        .try_for_each(|(name, file)| compare(&sh, name, file))
 }

@@ -1,0 +1,3 @@
+//! Tests that take many minutes. Only `make soak` runs them.
+
+mod libvirt;

@@ -1,0 +1,15 @@
+//! A real guest kernel with volumes as its disks. One file for each aspect.
+//!
+//! Guests are started by `qemu/run-guest` with a script from [`scripts`]. Without KVM they are emulated and slow, so they write little.
+
+mod block_sizes;
+mod command;
+mod debian;
+mod faults;
+mod file_systems;
+mod nbd_client;
+mod nbd_device;
+mod partitioned;
+mod rbd;
+pub(crate) mod scripts;
+mod snapshots;

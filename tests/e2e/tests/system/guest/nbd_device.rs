@@ -1,0 +1,91 @@
+//! A volume or snapshot as `/dev/nbdX` of a guest that runs Spline itself. nebd and the gateway are killed while it is in use.
+
+use super::scripts::script;
+use anyhow::ensure;
+use spline_harness::guest::{Machine, Suite};
+use spline_harness::vhost::Shown;
+use spline_harness::{Guest, Rig, Stalls, Tool, binaries, rounds};
+use std::io::Write;
+use std::path::Path;
+
+const MIB: u64 = 1 << 20;
+/// Answers of the disk to wait for before and after a fault.
+const BEATS: usize = 5;
+/// Rounds in `make test`.
+const USUAL_ROUNDS: usize = 1;
+
+/// A disk with the programs under test.
+fn programs(rig: &Rig) -> anyhow::Result<String> {
+    let dir = rig.dir().join("programs");
+    std::fs::create_dir(&dir)?;
+    for name in ["spline", "spline-gateway", "spline-nebd"] {
+        // Without what only a debugger needs, which is most of them.
+        Tool::new("strip").args(["-o"]).args([dir.join(name)]).args([binaries::find(name)?]).run()?;
+    }
+    let image = rig.dir().canonicalize()?.join("programs.img");
+    Tool::new("mkfs.ext4").args(["-q", "-d"]).args([&dir, &image]).args(["512M"]).run()?;
+    Ok(format!("file:{}", image.display()))
+}
+
+#[test]
+fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
+    outlives(Suite::Bookworm)?;
+    // Linux 6.12 changes a device's size in another way. Its image and another boot take too long for `make test`.
+    if rounds(USUAL_ROUNDS) > USUAL_ROUNDS {
+        outlives(Suite::Trixie)?;
+        // This runs a whole cluster in the guest. Emulated, only the optimised binaries of `make soak` are fast enough.
+        a_snapshot_is_read_only_and_stays_the_same()?;
+    }
+    Ok(())
+}
+
+fn outlives(suite: Suite) -> anyhow::Result<()> {
+    let rig = Rig::file()?;
+    let disk = rig.export_to_guest(&programs(&rig)?, Shown::default())?;
+    let text = script(&[], include_str!("scripts/nbd_device.sh"));
+    let machine = Machine { suite, ..Machine::new([(Path::new(&disk.socket), 2)]) };
+    let mut guest = Guest::start(rig.dir(), "nbd-device", &machine, &text)?;
+    let took = guest.wait_for("took ")?;
+    let mapped = guest.wait_for("mapped ")?;
+    ensure!(mapped == format!("/dev/nbd0 {}", 96 * MIB), "mapped={mapped}");
+    let mut stalls = Stalls::default();
+    let mut disturb = |guest: &mut Guest, what: &str, name: &'static str, answer: &str| {
+        guest.wait_for_beats(BEATS)?;
+        guest.longest_gap()?;
+        guest.tell(what)?;
+        guest.wait_for(answer)?;
+        guest.wait_for_beats(BEATS)?;
+        stalls.add(name, guest.longest_gap()?);
+        anyhow::Ok(())
+    };
+    for _ in 0..rounds(USUAL_ROUNDS) {
+        disturb(&mut guest, "nebd", "nebd, under /dev/nbd0", "killed nebd")?;
+        disturb(&mut guest, "gateway", "gateway, under /dev/nbd0", "killed gateway")?;
+    }
+    // Without a gateway nothing is answered, and nothing fails.
+    guest.tell("away")?;
+    guest.wait_for("away")?;
+    guest.tell("back")?;
+    guest.wait_for("back")?;
+    guest.wait_for_beats(BEATS)?;
+    guest.tell(&format!("grow {}", 128 * MIB))?;
+    let grown: u64 = guest.wait_for("grown ")?.parse()?;
+    ensure!(grown > 100 * MIB, "the file system has not grown: bytes={grown}");
+    guest.wait_for_beats(BEATS)?;
+    guest.tell("stop")?;
+    guest.wait_for("unmapped")?;
+    guest.finish()?;
+    // Not with a macro, because the test harness would hide the table of a successful test.
+    let _ = write!(std::io::stderr(), "\nfrom map to the first answer: {took}\n{stalls}");
+    Ok(())
+}
+
+fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
+    let rig = Rig::file()?;
+    let disk = rig.export_to_guest(&programs(&rig)?, Shown::default())?;
+    let text = script(&[], include_str!("scripts/nbd_snapshot.sh"));
+    let machine = Machine { memory_kib: 2 << 20, ..Machine::new([(Path::new(&disk.socket), 2)]) };
+    let mut guest = Guest::start(rig.dir(), "nbd-snapshot", &machine, &text)?;
+    guest.wait_for("unmapped")?;
+    guest.finish().map(drop)
+}

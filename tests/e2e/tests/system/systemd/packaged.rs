@@ -1,0 +1,83 @@
+//! The life of the Debian package of `make deb` on a bare Debian: installed, upgraded under a running guest, removed, purged.
+
+use super::host::{self, BINARIES, GATEWAY, LIMIT, NEBD};
+use anyhow::{Context, ensure};
+use spline_harness::{Machine, binaries, tool};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+const PACKAGE: &str = "spline-storage";
+/// Rounds of the load to see after each step.
+const BEATS: u64 = 5;
+
+/// Builds the package from the binaries in `bin_dir`, without compiling, and installs it.
+fn install(machine: &Machine, bin_dir: &Path) -> anyhow::Result<String> {
+    let out = tempfile::tempdir()?;
+    let mut make = Command::new("make");
+    make.args(["deb", "CARGO=true", "--silent", "--directory"]).arg(host::repository());
+    make.arg(format!("BIN_DIR={}", bin_dir.display())).arg(format!("DEB_DIR={}", out.path().display()));
+    let said = tool::run(&mut make)?;
+    let package = said.lines().find(|line| line.ends_with(".deb")).context("a package's path")?;
+    std::fs::copy(package, machine.path("/root/new.deb"))?;
+    machine.run("dpkg", &["--install", "/root/new.deb"])
+}
+
+/// Puts the binaries under test into `dir`, with a gateway of another version.
+fn another_version(dir: &Path) -> anyhow::Result<String> {
+    for name in BINARIES {
+        std::os::unix::fs::symlink(binaries::find(name)?, dir.join(name))?;
+    }
+    let gateway = dir.join("spline-gateway");
+    let (program, other) = host::another_build(&std::fs::read(&gateway)?, env!("CARGO_PKG_VERSION"))?;
+    std::fs::remove_file(&gateway)?;
+    std::fs::write(&gateway, &program)?;
+    std::fs::set_permissions(&gateway, PermissionsExt::from_mode(0o755))?;
+    Ok(other)
+}
+
+#[test]
+fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyhow::Result<()> {
+    let mut machine = Machine::new()?;
+    machine.boot()?;
+    let said = install(&machine, &host::bin_dir()?)?;
+    ensure!(said.contains("/usr/share/doc/spline/systemd.md"), "says what to do next: {said}");
+    machine.run("test", &["-e", "/usr/share/doc/spline/systemd.md"])?;
+    host::add_a_guest(&machine, "")?;
+    let mut loads = host::loads(&machine)?;
+
+    let dir = tempfile::tempdir()?;
+    let version = another_version(dir.path())?;
+    let processes = || anyhow::Ok((host::main_pid(&machine, GATEWAY)?, host::main_pid(&machine, NEBD)?));
+    let before = processes()?;
+    let config = std::fs::read(machine.path("/etc/spline/gateway.toml"))?;
+    let said = install(&machine, dir.path())?;
+    ensure!(said.contains("systemctl reload spline-gateway"), "says how the gateway is upgraded: {said}");
+    ensure!(processes()? == before, "an upgrade of the package restarts nothing");
+    ensure!(std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config, "the configuration stays");
+    machine.systemctl(&["reload", "spline-gateway"])?;
+    host::wait_for_another(&machine, GATEWAY, &before.0)?;
+    ensure!(machine.run("spline", &["gateway", "status"])?.contains(&version), "the new gateway serves");
+    loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
+
+    let said = machine.fails("dpkg", &["--remove", PACKAGE])?;
+    ensure!(said.contains(NEBD), "names what still serves a guest: {said}");
+    ensure!(processes()?.1 == before.1, "nebd keeps running");
+    for load in loads {
+        load.finish()?;
+    }
+    machine.systemctl(&["disable", "--now", NEBD])?;
+    machine.run("dpkg", &["--remove", PACKAGE])?;
+    machine.wait_for(GATEWAY, "ActiveState", "inactive", LIMIT)?;
+    machine.fails("test", &["-e", "/usr/bin/spline-gateway"])?;
+    ensure!(std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config, "the configuration stays");
+
+    let said = machine.run("dpkg", &["--purge", PACKAGE])?;
+    ensure!(said.contains("/var/lib/spline/images"), "names the data that it leaves: {said}");
+    machine.run("test", &["-s", "/var/lib/spline/images/first"])?;
+    machine.fails("test", &["-e", "/etc/spline"])?;
+    let links = machine.run("find", &["/etc/systemd/system", "-name", "spline*.*"])?;
+    ensure!(links.is_empty(), "units stay enabled: {links}");
+    machine.finish();
+    Ok(())
+}

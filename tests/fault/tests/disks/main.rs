@@ -1,0 +1,12 @@
+//! Chunkservers under faults: damaged, full, swapped and lost disks, and their repair.
+
+mod cluster_status;
+mod damaged_block;
+mod file_descriptor_limit;
+mod lost_replica;
+mod maintenance;
+mod rebuilds;
+mod scrub;
+mod swapped_disks;
+mod system;
+mod wrong_address;

@@ -1,0 +1,231 @@
+//! The copy of a replica ends although clients keep writing, leaves out only what the receiver has, and goes to another chunkserver if
+//! the first one fails.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, ensure};
+use spline_fault::block;
+use spline_fault::disk::{damage, find};
+use spline_fault::failover::wait_until_refilled;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::cluster::{Cluster, Shape};
+use spline_harness::export::Export;
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::wait::wait_until;
+
+/// Index of the chunkserver that is killed.
+const VICTIM: usize = 2;
+/// Replicas are compared and copied in pieces of this size.
+const PIECE: u64 = 512 << 10;
+const RECEIVED: &str = "spline_raft_snapshot_items_received_total";
+
+/// A cluster of one copyset.
+struct Lab {
+    client: Connection,
+    export: Export,
+    cluster: Cluster,
+}
+
+impl Lab {
+    /// Starts a cluster with so many pieces of data.
+    fn new(chunkserver_config: &'static str, pieces: u64) -> anyhow::Result<Self> {
+        let mds_config = "rebuild_after = \"3s\"\n";
+        let cluster = Cluster::start_as(&Shape {
+            copysets: Some(1),
+            chunkserver_config,
+            mds_config,
+            ..Shape::default()
+        })?;
+        cluster.create_volume("disk", "1G")?;
+        let export = cluster.export("disk", false)?;
+        let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+        (0..pieces).try_for_each(|piece| write(&mut client, piece * PIECE, &vec![7; PIECE as usize]))?;
+        Ok(Self { client, export, cluster })
+    }
+
+    /// Kills the victim, and writes to the first piece until the others have purged what it lacks. Returns its id.
+    fn leave_behind(
+        &mut self,
+        meanwhile: impl FnOnce(&mut Connection) -> anyhow::Result<()>,
+    ) -> anyhow::Result<u64> {
+        let id = self.cluster.status()?.server(VICTIM).context("server")?.id;
+        self.cluster.chunkservers[VICTIM].kill9()?;
+        meanwhile(&mut self.client)?;
+        self.checkpoints(0..VICTIM, 8.0)?;
+        Ok(id)
+    }
+
+    /// Writes to the first piece until each of these chunkservers has made so many checkpoints.
+    fn checkpoints(&mut self, servers: std::ops::Range<usize>, count: f64) -> anyhow::Result<()> {
+        let made = || {
+            servers
+                .clone()
+                .map(|server| self.cluster.metric(server, "spline_raft_checkpoints_total"))
+                .collect::<anyhow::Result<Vec<_>>>()
+        };
+        let before = made()?;
+        wait_until("checkpoints", RECOVERY_LIMIT, || {
+            write(&mut self.client, 0, &vec![8; PIECE as usize])?;
+            Ok(made()?.iter().zip(&before).all(|(now, before)| *now >= before + count).then_some(()))
+        })
+    }
+
+    /// Replaces the victim while a client writes `bytes` to one piece after the other.
+    fn rebuild_under_writes(&mut self, pieces: u64, bytes: usize) -> anyhow::Result<usize> {
+        let before = self.leave_behind(|_| Ok(()))?;
+        let newcomer = self.cluster.add_chunkserver(None)?;
+        let is_done = AtomicBool::new(false);
+        let mut client = Connection::open(&self.export.socket, "disk", RECOVERY_LIMIT)?;
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let mut numbers = (1..).take_while(|_| !is_done.load(Ordering::Relaxed));
+                numbers.try_for_each(|number| {
+                    write(
+                        &mut client,
+                        number % pieces * PIECE,
+                        &block::fill(0, number).repeat(bytes / block::BYTES),
+                    )
+                })
+            });
+            let refilled = wait_until_refilled(&self.cluster, newcomer, before);
+            is_done.store(true, Ordering::Relaxed);
+            writer.join().expect("does not panic").and(refilled)
+        })?;
+        self.cluster.spline(&["cluster", "rm", &before.to_string(), "--lost"])?;
+        self.cluster.spline(&["cluster", "scrub"]).context("the replicas are equal")?;
+        Ok(newcomer)
+    }
+
+    fn wait_until_receiving(&self, server: usize) -> anyhow::Result<()> {
+        wait_until("a copy to begin", RECOVERY_LIMIT, || {
+            Ok((self.cluster.metric(server, RECEIVED)? > 0.0).then_some(()))
+        })
+    }
+
+    fn wait_until_victim_has(&self, bytes: &[u8]) -> anyhow::Result<()> {
+        wait_until("the victim to have a block", RECOVERY_LIMIT, || {
+            Ok(find(&self.cluster, VICTIM, bytes)?.map(drop))
+        })
+    }
+}
+
+fn write(client: &mut Connection, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+    client.succeed(Kind::Write, offset, data.len() as u32, data).map(drop)
+}
+
+#[test]
+fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
+    let mut lab = Lab::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
+    // Several checkpoints during the copy, but less than the leader keeps, however fast the machine is.
+    wait_until("a level with limits", RECOVERY_LIMIT, || {
+        lab.cluster.spline(&["cluster", "upgrade"]).map(Some)
+    })?;
+    lab.cluster.spline(&["volume", "set", "disk", "iops=300"])?;
+    let newcomer = lab.rebuild_under_writes(16, 16 << 10)?;
+    assert_eq!(lab.cluster.metric(newcomer, RECEIVED)?, 16.0);
+    assert_eq!(lab.cluster.metric_of_all("spline_raft_proposals_paced_total"), 0.0);
+    Ok(())
+}
+
+#[test]
+fn writes_that_outrun_every_copy_are_slowed_down_until_one_ends() -> anyhow::Result<()> {
+    let mut lab = Lab::new("checkpoint_log = \"64K\"\nsnapshot_rate = \"3M\"\n", 16)?;
+    lab.rebuild_under_writes(16, 128 << 10)?;
+    assert!(lab.cluster.metric_of_all("spline_raft_proposals_paced_total") > 0.0);
+    Ok(())
+}
+
+/// A block that ends with its own crc32c, like an extent block of ext4. All such blocks have the same crc32c.
+fn sealed(version: u64) -> Vec<u8> {
+    let mut bytes = block::fill(1, version);
+    bytes.truncate(block::BYTES - 4);
+    let step = |crc: u32, _| (crc >> 1) ^ (0x82f6_3b78 * (crc & 1));
+    let crc = bytes.iter().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), step));
+    bytes.extend(crc.to_le_bytes());
+    bytes
+}
+
+#[test]
+fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -> anyhow::Result<()> {
+    let mut lab = Lab::new("checkpoint_log = \"64K\"\n", 8)?;
+    write(&mut lab.client, PIECE, &sealed(1))?;
+    lab.wait_until_victim_has(&sealed(1))?;
+    lab.checkpoints(0..3, 2.0)?;
+    lab.leave_behind(|client| write(client, PIECE, &sealed(2)))?;
+    lab.cluster.chunkservers[VICTIM].start()?;
+    lab.wait_until_victim_has(&sealed(2))?;
+    assert_eq!(lab.cluster.metric(VICTIM, RECEIVED)?, 2.0, "the other pieces have not changed");
+    Ok(())
+}
+
+fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
+    let mut lab = Lab::new("", 0)?;
+    let large =
+        |first: u64| (first..first + 16).flat_map(|number| block::fill(number, 1)).collect::<Vec<_>>();
+    // While another one is down, the victim has logged every write that is answered.
+    lab.cluster.chunkservers[0].kill9()?;
+    for first in [0, 16] {
+        write(&mut lab.client, first * block::BYTES as u64, &large(first))?;
+    }
+    lab.cluster.chunkservers[VICTIM].kill9()?;
+    lab.cluster.chunkservers[1].kill9()?;
+    if !is_running {
+        damage(&lab.cluster, VICTIM, 3)?;
+    }
+    // Alone, it applies nothing.
+    lab.cluster.chunkservers[VICTIM].start()?;
+    wait_until("the victim to serve", RECOVERY_LIMIT, || lab.cluster.metrics_page(VICTIM).map(Some))?;
+    if is_running {
+        damage(&lab.cluster, VICTIM, 3)?;
+    }
+    // One case replaces it on its own chunkserver, the other elsewhere.
+    let mut newcomer = VICTIM;
+    if is_running {
+        newcomer = lab.cluster.add_chunkserver(None)?;
+        wait_until("the newcomer to serve", RECOVERY_LIMIT, || lab.cluster.metrics_page(newcomer).map(Some))?;
+    }
+    (0..VICTIM).try_for_each(|server| lab.cluster.chunkservers[server].start())?;
+    wait_until("a sound replica instead of the damaged one", RECOVERY_LIMIT, || {
+        ensure!(!lab.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
+        let places = [newcomer, VICTIM].map(|server| find(&lab.cluster, server, &block::fill(3, 1)));
+        Ok(places.into_iter().flatten().flatten().next())
+    })?;
+    let said = lab.cluster.chunkservers[VICTIM].log()?;
+    ensure!(said.contains("its log is damaged, it will be replaced"), "{said}");
+    lab.cluster.spline(&["cluster", "status", "--wait", "1min"]).map(drop)
+}
+
+#[test]
+fn a_replica_that_starts_with_damaged_data_of_its_log_is_replaced() -> anyhow::Result<()> {
+    log_names_damaged_data(false)
+}
+
+#[test]
+fn a_replica_that_finds_damaged_data_of_its_log_later_is_replaced() -> anyhow::Result<()> {
+    log_names_damaged_data(true)
+}
+
+mod system {
+    use super::*;
+    use spline_harness::small_disk::SmallDisk;
+
+    #[test]
+    fn newcomers_that_die_or_fill_up_are_given_up() -> anyhow::Result<()> {
+        let disk = SmallDisk::mount(512 << 20)?;
+        let mut lab = Lab::new("checkpoint_log = \"1M\"\nsnapshot_rate = \"16M\"\n", 160)?;
+        let before = lab.leave_behind(|_| Ok(()))?;
+        let dies = lab.cluster.add_chunkserver(None)?;
+        lab.wait_until_receiving(dies)?;
+        lab.cluster.chunkservers[dies].kill9()?;
+
+        let fills_up = lab.cluster.add_chunkserver(Some(disk.path().join("data")))?;
+        lab.wait_until_receiving(fills_up)?;
+        disk.fill()?;
+        wait_until("the newcomer to be full", RECOVERY_LIMIT, || {
+            Ok(lab.cluster.status()?.server(fills_up).is_some_and(|server| server.full).then_some(()))
+        })?;
+        let last = lab.cluster.add_chunkserver(None)?;
+        write(&mut lab.client, 200 * PIECE, &block::fill(1, 1)).context("the members have room")?;
+        wait_until_refilled(&lab.cluster, last, before)
+    }
+}

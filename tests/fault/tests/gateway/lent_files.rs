@@ -1,0 +1,225 @@
+//! Files that a gateway has lent to nebd: clients keep working without the gateway, after the file was deleted, with a failing disk, and
+//! without io_uring. Needs root for loop devices and a kernel setting.
+
+use anyhow::{Context, ensure};
+use spline_fault::guest::GuestLoad;
+use spline_fault::history::History;
+use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_harness::nbd::{Connection, Kind, errno};
+use spline_harness::vhost::Shown;
+use spline_harness::{Export, Rig, Tool, rounds, wait_until};
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+const MIB: u64 = 1 << 20;
+/// Enough answers to show that a client keeps working.
+const PROGRESS: u64 = 200;
+
+/// Number of links whose nebd has the file.
+fn lent_links(rig: &Rig) -> anyhow::Result<u64> {
+    let status = rig.gateway_status()?;
+    status["sessions"][0]["lent_links"].as_u64().context("a session with links")
+}
+
+#[test]
+fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
+    let mut rig = Rig::file()?;
+    let volume = rig.create("disk", EXPORT_BYTES)?;
+    let disk = rig.export_to_guest(&volume, Shown { queues: 2, ..Shown::default() })?;
+    let export = rig.serve("other", EXPORT_BYTES)?;
+    let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
+    let client = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2);
+    let both = || {
+        guest.wait_for_progress(PROGRESS)?;
+        client.wait_for_progress(PROGRESS)
+    };
+    for _ in 0..rounds(3) {
+        both()?;
+        rig.gateway().stop()?;
+        both().context("with a gateway that stands still")?;
+        rig.gateway_mut().kill9()?;
+        both().context("without a gateway")?;
+        rig.gateway_mut().start()?;
+        // Every thread has its file again, and no other process can get it.
+        wait_until("the gateway to know its files again", RECOVERY_LIMIT, || {
+            Ok((lent_links(&rig).unwrap_or(0) >= 1 && rig.gateway_status()?["sessions"][1].is_object())
+                .then_some(()))
+        })?;
+        let refused = Export::refused(rig.dir(), &rig.gateway_socket(), &volume)?;
+        ensure!(refused.contains("already exported for writing"), "{refused}");
+        both()?;
+    }
+    let gap = guest.longest_gap().max(client.longest_wait());
+    eprintln!("longest gap: {gap:?}");
+    guest.finish()?;
+    client.finish().map(drop)
+}
+
+/// The other process waits for the file, because its nebd may still have writes in the kernel. When that nebd returns, it keeps the file.
+#[test]
+fn a_file_stays_with_a_nebd_that_stood_still_during_an_upgrade() -> anyhow::Result<()> {
+    let mut rig = Rig::file()?;
+    let export = rig.serve("disk", EXPORT_BYTES)?;
+    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    client.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
+    export.nebd.stop()?;
+    rig.upgrade(None)?;
+    let refused = std::thread::scope(|scope| {
+        let (dir, socket) = (rig.dir(), rig.gateway_socket());
+        let other = scope.spawn(move || Export::refused(dir, &socket, &export.volume));
+        let waits = wait_until("the other process to wait for the file", RECOVERY_LIMIT, || {
+            Ok((rig.gateway_status()?["sessions"][0]["links"] == 1).then_some(()))
+        });
+        export.nebd.cont()?;
+        waits?;
+        other.join().map_err(|_| anyhow::anyhow!("panicked"))?
+    })?;
+    ensure!(refused.contains("already exported for writing"), "{refused}");
+    ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == [7; 4096]);
+    Ok(())
+}
+
+#[test]
+fn a_file_that_was_deleted_is_used_until_its_export_ends() -> anyhow::Result<()> {
+    let mut rig = Rig::file()?;
+    let export = rig.serve("disk", EXPORT_BYTES)?;
+    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    client.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
+    std::fs::remove_file(rig.dir().join("disk.img"))?;
+    // Another file with the same name must not be mistaken for it.
+    rig.create("disk", EXPORT_BYTES)?;
+    rig.gateway_mut().kill9()?;
+    rig.gateway_mut().start()?;
+    wait_until("nebd to be refused", RECOVERY_LIMIT, || {
+        Ok(export.nebd.log()?.contains("gateway no longer recognises the volume's file").then_some(()))
+    })?;
+    ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == [7; 4096]);
+    client.succeed(Kind::Write, 4096, 4096, &[8; 4096])?;
+    client.succeed(Kind::Flush, 0, 0, &[])?;
+    ensure!(
+        std::fs::read(rig.dir().join("disk.img"))?.iter().all(|byte| *byte == 0),
+        "the new file is touched"
+    );
+    Ok(())
+}
+
+/// Long reads of data in the page cache reach clients without a copy, in pipes. There are fewer pipes than this client asks for.
+#[test]
+fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<()> {
+    const READS: u64 = 48;
+    let rig = Rig::file_below(None, "file_io = \"buffered\"")?;
+    let export = rig.serve("disk", READS * MIB)?;
+    let open = || Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT);
+    let (mut other, content) = (open()?, |at: u64| vec![at as u8 + 1; MIB as usize]);
+    for at in 0..READS {
+        other.succeed(Kind::Write, at * MIB, MIB as u32, &content(at))?;
+    }
+    let (mut sender, mut receiver) = open()?.split()?;
+    for at in 0..READS {
+        sender.send(Kind::Read, at, at * MIB, MIB as u32, &[])?;
+    }
+    for at in (0..READS).rev() {
+        ensure!(other.succeed(Kind::Read, at * MIB, MIB as u32, &[])? == content(at), "at={at}");
+    }
+    let mut data = vec![0; MIB as usize];
+    for _ in 0..READS {
+        let reply = receiver.reply()?.context("an answer")?;
+        receiver.data(&mut data)?;
+        ensure!(
+            reply.errno == 0 && data == content(reply.cookie),
+            "errno={} at={}",
+            reply.errno,
+            reply.cookie
+        );
+    }
+    Ok(())
+}
+
+/// The kernel setting that restricts io_uring. Dropping this restores the previous value.
+struct IoUring(String);
+
+impl IoUring {
+    const SETTING: &str = "/proc/sys/kernel/io_uring_disabled";
+
+    fn forbid() -> anyhow::Result<Self> {
+        let before = std::fs::read_to_string(Self::SETTING).context("Linux 6.6 or later has this setting")?;
+        std::fs::write(Self::SETTING, "2").context("only root may change it")?;
+        Ok(Self(before))
+    }
+}
+
+impl Drop for IoUring {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::write(Self::SETTING, &self.0) {
+            eprintln!("io_uring stays forbidden: {error}");
+        }
+    }
+}
+
+#[test]
+fn without_io_uring_threads_serve_the_file() -> anyhow::Result<()> {
+    // A file system in memory may not support direct IO either.
+    let memory = tempfile::tempdir_in("/dev/shm")?;
+    let rig = Rig::file_below(Some(memory.path()), "")?;
+    let path = memory.path().canonicalize()?.join("disk.img");
+    File::create(&path)?.set_len(EXPORT_BYTES)?;
+    let forbidden = IoUring::forbid()?;
+    let disk = rig.export_to_guest(&format!("file:{}", path.display()), Shown::default())?;
+    drop(forbidden);
+    let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
+    guest.wait_for_progress(10 * PROGRESS)?;
+    guest.finish()?;
+    let log = disk.nebd.log()?;
+    ensure!(log.contains("io_uring is not available") && log.contains("ring=false"), "{log}");
+    wait_until("idle threads to end", Duration::from_secs(30), || {
+        let id = disk.nebd.id().context("nebd runs")?;
+        let names = std::fs::read_dir(format!("/proc/{id}/task"))?.flatten();
+        let mut names = names.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
+        Ok((!names.any(|name| name.trim_end() == "file-io")).then_some(()))
+    })
+}
+
+mod system {
+    use super::*;
+
+    /// A loop device over a file.
+    struct Device(String);
+
+    impl Device {
+        fn over(file: &Path) -> anyhow::Result<Self> {
+            let shown = Tool::new("losetup").args(["--find", "--show"]).args([file]).run();
+            Ok(Self(shown.context("this test needs loop devices, as root")?.trim().to_owned()))
+        }
+    }
+
+    impl Drop for Device {
+        fn drop(&mut self) {
+            if let Err(error) = Tool::new("losetup").args(["--detach", &self.0]).run() {
+                eprintln!("can not give a loop device back: {error:#}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_read_error_of_the_disk_affects_only_its_range() -> anyhow::Result<()> {
+        let dir = spline_harness::tempdir()?;
+        let backing = dir.path().join("backing.img");
+        let file = File::create(&backing)?;
+        file.set_len(16 * MIB)?;
+        let device = Device::over(&backing)?;
+        let rig = Rig::file_below(Some(Path::new("/dev")), "")?;
+        let export = rig.export(&format!("file:{}", device.0), false)?;
+        let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+        client.succeed(Kind::Write, 0, 65_536, &[7; 65_536])?;
+        client.succeed(Kind::Flush, 0, 0, &[])?;
+        file.set_len(MIB)?;
+        let (error, _) = client.call(Kind::Read, 8 * MIB, 4096, &[])?;
+        ensure!(error == errno::EIO, "errno={error}");
+        ensure!(client.succeed(Kind::Read, 0, 65_536, &[])? == [7; 65_536]);
+        let log = export.nebd.log()?;
+        ensure!(log.contains("request to the volume's file failed") && log.contains("what=read"), "{log}");
+        file.set_len(16 * MIB)?;
+        client.succeed(Kind::Read, 8 * MIB, 4096, &[]).map(drop)
+    }
+}

@@ -1,0 +1,15 @@
+//! Gateways and exports under faults: kills, suspensions, lost links, two hosts that want one volume.
+
+mod cut_off_host;
+mod frozen_gateway;
+mod kill9;
+mod late_messages;
+mod lent_files;
+mod one_writer_per_host;
+mod renamed_volume;
+mod resized_volume;
+mod several_exports;
+mod suspended_processes;
+mod system;
+mod two_gateways;
+mod volume_limits;

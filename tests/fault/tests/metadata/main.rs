@@ -1,0 +1,6 @@
+//! Metadata servers under faults: lost members, lost majorities, restores.
+
+mod metadata_mishaps;
+mod metadata_servers;
+mod old_metadata;
+mod unmounted_metadata;

@@ -1,0 +1,3 @@
+//! Tests that need Ceph's S3 server.
+
+mod s3;
