@@ -1,40 +1,50 @@
-# make demo     runs a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
-# make check    does the same, but writes, reads back, verifies and stops
-# make test     checks formatting and lints and runs all tests; as root it installs the tools that they use
-# make deb      builds a Debian package, and one with the plugin for Proxmox VE
+# make demo         runs a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
+# make check        does the same, but writes, reads back, verifies and stops
+# make quick        checks formatting and the rules of the tree, and runs the unit tests
+# make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
+# make test-system  runs the tests that need root, guests, systemd or Ceph
+# make deb          builds Debian packages
 # make build && sudo make install
-#               installs binaries, systemd units and example configuration; DESTDIR= and PREFIX= as usual
+#                   installs binaries, systemd units and example configuration; DESTDIR= and PREFIX= as usual
 CARGO ?= cargo
-# These tests start real processes.
-PROCESS_TESTS = -p spline-conformance -p spline-fault -p spline-e2e
-# These run only in make soak.
-LONG_TESTS = --test a_day --test disks_come_and_go --test libvirt
+OBJCOPY ?= objcopy
+TARGET = $${CARGO_TARGET_DIR:-target}
+RUST_VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+# Release builds get line numbers for backtraces and profilers. Not in Cargo.toml, because `cargo install` would leave them in the binary.
+export CARGO_PROFILE_RELEASE_DEBUG ?= line-tables-only
+# Most tests wait for processes and timeouts, so more of them run than there are processors.
+JOBS ?= $(shell echo $$((2 * $$(nproc))))
+# Runs only the tests whose names contain this text.
+TESTS ?=
+NEXTEST = $(CARGO) nextest run --workspace --locked
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
 CUTS ?= 10000
 # For make upgrade: the last released commit, and the directory of its binaries.
 RELEASED ?= 3d88c48
-RELEASED_DIR ?= $${CARGO_TARGET_DIR:-target}/released/$(RELEASED)
+RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
 FUZZ_TOOLCHAIN ?= nightly
 FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
-# Programs that tests use, each with its Debian package.
-TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio nbdkit:nbdkit \
-	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common \
-	mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs python3:python3 systemd-nspawn:systemd-container \
-	prometheus:prometheus promtool:prometheus tmux:tmux ip:iproute2 json_xs:libjson-xs-perl nbd-client:nbd-client openssl:openssl
-# The S3 server of the tests has no Debian package. It is built once; later versions need a newer Rust.
-S3S_FS = s3s-fs --version 0.14.1 --features binary
+# Programs that `make test` uses, each with its Debian package.
+TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
+	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
+	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl
+# Those that `make test-system`, `make soak` and `make bench` use besides.
+SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs systemd-nspawn:systemd-container ip:iproute2 \
+	nbd-client:nbd-client nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl
+# Where cargo-nextest is installed if it is missing.
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
 export PATH := $(PATH):$(TOOLS_DIR)/bin
 
 DESTDIR ?=
 PREFIX ?= /usr
+DEBUG_DIR = /usr/lib/debug$(PREFIX)/bin
 # The binaries to install.
-BIN_DIR ?= $${CARGO_TARGET_DIR:-target}/release
+BIN_DIR ?= $(TARGET)/release
 BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds
 # Those that the last released commit has.
 RELEASED_BINARIES = $(filter-out spline-worker spline-nbds,$(BINARIES))
@@ -44,37 +54,51 @@ UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline
 # which only root may read.
 CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
-DEB_DIR ?= $${CARGO_TARGET_DIR:-target}/debian
+DEB_DIR ?= $(TARGET)/debian
 
-.PHONY: demo check test bench soak released upgrade broken fuzz fuzz-tools fmt tools cargo build paths install uninstall deb
+.PHONY: demo check quick test test-system test-programs bench soak released upgrade broken fuzz fuzz-tools fmt \
+	toolchain root nextest tools system-tools build paths install install-debug uninstall deb
 
-demo: cargo
-	$(CARGO) build --release --locked -p spline -p spline-nebd
-	exec "$${CARGO_TARGET_DIR:-target}/release/spline" dev $(DEV)
+demo: toolchain
+	$(CARGO) build --profile demo --locked -p spline -p spline-nebd
+	@echo "This build is only lightly optimised. For figures: make build && $(TARGET)/release/spline dev" >&2
+	@exec "$(TARGET)/demo/spline" dev $(DEV)
 
 check:
 	$(MAKE) demo DEV=--check
 
-test: cargo tools
+quick: nextest
+	$(CARGO) fmt --all --check
+	$(NEXTEST) --lib --profile quick --test-threads $(JOBS) $(TESTS)
+
+test: tools test-programs
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
-	$(CARGO) clippy --workspace $(LONG_TESTS) --locked -- -D warnings
-	CARGO=$(CARGO) tests/run
-	$(CARGO) test --workspace --doc --locked
+	$(CARGO) test --workspace --doc --locked --quiet
+	$(NEXTEST) --tests --test-threads $(JOBS) $(TESTS)
 
-# Runs the power cuts and the tests with real processes on optimised binaries, with more rounds and larger images. Random tests
-# print their seed; SPLINE_SEED=... repeats it.
-soak: cargo tools upgrade
+test-system: root system-tools test-programs
+	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
+
+# Tests start the binaries of other packages, which nextest would not build.
+test-programs: nextest
+	$(CARGO) build --workspace --bins --tests --locked
+
+# Runs the power cuts and the tests with real processes on optimised binaries, one at a time, with more rounds and larger images.
+# Random tests print their seed; SPLINE_SEED=... repeats it.
+soak: export SPLINE_ROUNDS = $(ROUNDS)
+soak: export SPLINE_CUTS = $(CUTS)
+soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
+soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
+soak: root system-tools nextest upgrade
 	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
-	$(CARGO) build --release --workspace --bins --locked
-	SPLINE_ROUNDS=$(ROUNDS) SPLINE_CUTS=$(CUTS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked --workspace --test store -- --nocapture
-	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" SPLINE_ROUNDS=$(ROUNDS) SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS)
-	SPLINE_SOAK_SECONDS=$(SOAK_SECONDS) RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) $(LONG_TESTS)
-	SPLINE_ROUNDS=$(ROUNDS) $(CARGO) test --release --locked -p spline-backup -p spline-mds -p spline-chunkserver --lib
-	SPLINE_ROUNDS=$(ROUNDS) SPLINE_S3_SERVER=seaweedfs RUST_TEST_THREADS=1 $(CARGO) test --release --locked $(PROCESS_TESTS) --test snapshots s3::
+	$(CARGO) build --release --workspace --bins --tests --locked
+	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
+	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
+	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::)'
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
-released: cargo
+released: toolchain
 	@set -e; dir="$(RELEASED_DIR)"; missing=""; \
 	for name in $(RELEASED_BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
 	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
@@ -83,19 +107,25 @@ released: cargo
 	for name in $(RELEASED_BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
 
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
-upgrade: released build
-	"$${CARGO_TARGET_DIR:-target}/release/spline-upgrade" "$(RELEASED_DIR)"
+upgrade: released
+	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --bin spline-upgrade
+	"$(TARGET)/release/spline-upgrade" "$(RELEASED_DIR)"
 
 # Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks.
-broken: cargo tools
+broken: root toolchain system-tools
 	CARGO=$(CARGO) tests/broken-builds $(BREAKS)
 
-bench: cargo tools
+bench: toolchain system-tools
 	$(CARGO) build --release --workspace --bins --locked
-	"$${CARGO_TARGET_DIR:-target}/release/spline-bench" $(BENCH)
+	"$(TARGET)/release/spline-bench" $(BENCH)
 
-build: cargo
-	$(CARGO) build --release --workspace --bins --locked
+# Moves the debug information of each binary to NAME.debug. cargo puts the whole binary back first, so this can be repeated.
+build: toolchain
+	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %)
+	@cd "$(TARGET)/release" && for name in $(BINARIES); do \
+		$(OBJCOPY) --only-keep-debug --compress-debug-sections $$name $$name.debug && \
+			$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
+	done
 
 # Most shells do not expand ~ in NAME=~/path. Without this check, make would create a directory named ~.
 paths:
@@ -130,22 +160,27 @@ install: paths
 	test -e "$(DESTDIR)/etc/spline/worker.toml" || install -m 600 systemd/config/worker.toml "$(DESTDIR)/etc/spline"
 	@test -n "$(DESTDIR)" || echo "installed; next: systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload, then see docs/systemd.md"
 
+# Puts the debug information where backtraces, gdb and perf look for it.
+install-debug: paths
+	@for name in $(BINARIES); do test -f "$(BIN_DIR)/$$name.debug" || { echo "no $(BIN_DIR)/$$name.debug: run make build first"; exit 1; }; done
+	install -D -m 644 -t "$(DESTDIR)$(DEBUG_DIR)" $(BINARIES:%="$(BIN_DIR)/%.debug")
+
 # Keeps configuration, data and users.
 uninstall: paths
-	rm -f $(foreach name,$(BINARIES),"$(DESTDIR)$(PREFIX)/bin/$(name)") \
+	rm -f $(foreach name,$(BINARIES),"$(DESTDIR)$(PREFIX)/bin/$(name)" "$(DESTDIR)$(DEBUG_DIR)/$(name).debug") \
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
 		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
 	rm -rf "$(DESTDIR)$(PREFIX)/share/doc/spline" "$(DESTDIR)$(PREFIX)/share/spline"
 
-# A Debian package of what `make install` installs.
-deb: paths build
+# Debian packages of what `make install` and `make install-debug` install. With BIN_DIR=..., nothing is compiled.
+deb: paths $(if $(filter file,$(origin BIN_DIR)),build)
 	@packaging/build-deb "$(BIN_DIR)" "$(DEB_DIR)"
 
 # Fuzzes every parser of untrusted input. Each target of tests/fuzz runs under libFuzzer for FUZZ_SECONDS, starting with its seeds
 # and the corpus of earlier runs. Then the property tests run with more cases than in make test. The first failure ends the run; its
 # input is kept in tests/fuzz/artifacts.
-fuzz: cargo fuzz-tools
+fuzz: toolchain fuzz-tools
 	for target in $(FUZZ_TARGETS); do \
 		mkdir -p tests/fuzz/corpus/$$target; \
 		$(CARGO) +$(FUZZ_TOOLCHAIN) fuzz run --fuzz-dir tests/fuzz $$target tests/fuzz/corpus/$$target tests/fuzz/seeds/$$target -- \
@@ -158,23 +193,44 @@ fuzz-tools:
 	@$(CARGO) +$(FUZZ_TOOLCHAIN) --version >/dev/null 2>&1 || rustup toolchain install $(FUZZ_TOOLCHAIN) --profile minimal || \
 		{ echo "fuzzing needs a nightly compiler: rustup toolchain install $(FUZZ_TOOLCHAIN)"; exit 1; }
 	@$(CARGO) fuzz --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-fuzz || \
-		{ echo "fuzzing needs cargo-fuzz: cargo install --locked cargo-fuzz"; exit 1; }
+		{ echo "fuzzing needs cargo-fuzz: toolchain install --locked cargo-fuzz"; exit 1; }
 
 fmt:
 	$(CARGO) fmt --all
 
-cargo:
-	@command -v $(CARGO) >/dev/null || { echo "cargo is missing: install Rust from https://rustup.rs"; exit 1; }
+# Names everything that a build lacks. cargo would fail minutes later, or with a message about something else.
+toolchain:
+	@lacks() { echo "$$1" >&2; status=1; }; status=0; \
+	if ! command -v $(CARGO) >/dev/null; then \
+		lacks "cargo is missing: install Rust from https://rustup.rs"; \
+	elif ! found=$$($(CARGO) --version); then \
+		lacks "cargo does not run, and Spline needs Rust $(RUST_VERSION): install it from https://rustup.rs"; \
+	elif ! printf '%s\n' $(RUST_VERSION) "$$(echo "$$found" | cut -d ' ' -f 2)" | sort -CV; then \
+		lacks "Spline needs Rust $(RUST_VERSION) or later, but this is $$found: install it from https://rustup.rs"; \
+	fi; \
+	program=$$(mktemp); \
+	printf '#include <stdio.h>\nint main(void) { return 0; }\n' | $(CC) -x c -o "$$program" - 2>/dev/null || \
+		lacks "a C compiler with the headers of the C library is missing, $(CC) builds no program: sudo apt-get install gcc libc6-dev"; \
+	rm -f "$$program"; exit $$status
+
+root:
+	@[ "$$(id -u)" = 0 ] || { echo "these tests mount file systems and make namespaces: run make as root, with cargo on its PATH"; exit 1; }
+
+# Unoptimised, it is built in a third of the time.
+nextest: toolchain
+	@command -v cargo-nextest >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
+		$(CARGO) install --locked --debug --no-default-features --root "$(TOOLS_DIR)" cargo-nextest --version 0.9.143
 
 # Installs the missing programs that tests use; without root it prints the command. It may need two rounds, because apt removes
 # packages from other sources that conflict with the new ones.
-tools:
-	@command -v s3s-fs >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 $(CARGO) install --locked --debug --root "$(TOOLS_DIR)" $(S3S_FS)
+system-tools: TOOLS += $(SYSTEM_TOOLS)
+tools system-tools:
 	@PATH=$$PATH:/usr/sbin:/sbin; for round in 1 2 3; do \
 		hash -r; missing=""; \
 		for tool in $(TOOLS); do command -v $${tool%%:*} >/dev/null || missing="$$missing $${tool##*:}"; done; \
 		missing=$$(echo $$missing | tr ' ' '\n' | sort -u | tr '\n' ' '); \
 		[ -n "$${missing% }" ] || exit 0; \
 		[ "$$(id -u)" = 0 ] && [ $$round -lt 3 ] || { echo "tests need these packages: sudo apt-get install $$missing"; exit 1; }; \
-		apt-get install -y --no-install-recommends $$missing || { apt-get update && apt-get install -y --no-install-recommends $$missing; } || exit 1; \
+		install="env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $$missing"; \
+		$$install || { apt-get update && $$install; } || exit 1; \
 	done

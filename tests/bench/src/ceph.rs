@@ -61,9 +61,7 @@ impl Way {
 /// If a server does not start, or a request fails.
 pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
     let head = "\n## Images of Ceph RBD\n\n";
-    let Some(ceph) = Ceph::start(REPLICAS)? else {
-        return Ok(format!("{head}Not measured: Ceph's packages can not be installed here.\n"));
-    };
+    let ceph = Ceph::start(REPLICAS)?;
     spline_harness::ceph::install(&[QEMU_DRIVER])?;
     let config = ceph.config().display().to_string();
     let rig = Rig::rbd(ceph, "")?;

@@ -88,15 +88,14 @@ pub(crate) fn grow_logs(export: &Export, span: u64) -> anyhow::Result<()> {
         .try_for_each(|done| fio::fill(&export.uri(), &logged, span.min(GROWN_LOG_BYTES - done)))
 }
 
-/// Starts Ceph, if it can be installed, and our cluster. Each has a filled volume named `bench`.
+/// Starts Ceph and our cluster. Each has a filled volume named `bench`.
 fn start(run: &Run) -> anyhow::Result<Vec<Side>> {
     let mut sides = Vec::new();
-    if let Some(ceph) = Ceph::start(REPLICAS)? {
-        let size = format!("{}B", run.span);
-        ceph.rbd(&["create", "--image-feature", "layering,exclusive-lock", "--size", &size, "rbd/bench"])
-            .run()?;
-        sides.push(Side::Ceph { config: ceph.config().display().to_string(), cluster: ceph });
-    }
+    let ceph = Ceph::start(REPLICAS)?;
+    let size = format!("{}B", run.span);
+    ceph.rbd(&["create", "--image-feature", "layering,exclusive-lock", "--size", &size, "rbd/bench"])
+        .run()?;
+    sides.push(Side::Ceph { config: ceph.config().display().to_string(), cluster: ceph });
     let cluster = Cluster::start()?.upgraded()?;
     cluster.create_volume("bench", &run.span.to_string())?;
     sides.push(Side::Ours { export: cluster.export("bench", false)?, cluster: Box::new(cluster) });
@@ -104,16 +103,13 @@ fn start(run: &Run) -> anyhow::Result<Vec<Side>> {
     Ok(sides)
 }
 
-/// Measures the workloads whose name contains `wanted`. Returns a section of the report, or why there is none.
+/// Measures the workloads whose name contains `wanted`. Returns a section of the report.
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
 pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     let head = "\n## Our cluster beside Ceph\n\n";
     let sides = start(run)?;
-    if sides.len() < 2 {
-        return Ok(format!("{head}Not measured: Ceph's packages can not be installed here.\n"));
-    }
     let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
     let mut amplified =
         "\n| workload | server | bytes written to the disk for each of the client's, per replica |\n|---|---|---:|\n".to_owned();

@@ -13,8 +13,6 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The packages with servers, tools and the library.
-const PACKAGES: [&str; 4] = ["ceph-mon", "ceph-osd", "ceph-common", "librbd1"];
 /// Longest wait for the OSDs to serve.
 const START_LIMIT: Duration = Duration::from_secs(120);
 /// Size of an OSD's file, which is sparse.
@@ -29,21 +27,16 @@ pub struct Ceph {
 }
 
 impl Ceph {
-    /// Starts a cluster with so many replicas. Installs the packages if they are missing. Returns `None`, and says why, if that is not
-    /// possible on this machine.
+    /// Starts a cluster with so many replicas.
     ///
     /// # Errors
-    /// If the packages are there but the cluster does not start.
-    pub fn start(replicas: usize) -> anyhow::Result<Option<Self>> {
-        if let Err(error) = install(&PACKAGES) {
-            println!("SKIPPED: tests of Ceph need the packages {}: {error:#}", PACKAGES.join(" "));
-            return Ok(None);
-        }
+    /// If Ceph is not installed, or the cluster does not start.
+    pub fn start(replicas: usize) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("spline-ceph-").tempdir()?;
         let mut ceph = Self { processes: Vec::new(), dir };
-        ceph.configure(replicas)?;
+        ceph.configure(replicas).context("`make system-tools` installs Ceph")?;
         ceph.begin(replicas).with_context(|| ceph.log_tails())?;
-        Ok(Some(ceph))
+        Ok(ceph)
     }
 
     fn configure(&self, replicas: usize) -> anyhow::Result<()> {
@@ -58,6 +51,7 @@ public addr = 127.0.0.1
 cluster addr = 127.0.0.1
 osd pool default size = {replicas}
 osd pool default min size = 1
+osd pool default pg num = 8
 osd crush chooseleaf type = 0
 osd pool default pg autoscale mode = off
 mon allow pool size one = true
@@ -74,7 +68,9 @@ ms bind port min = 17000
 ms bind port max = 17900
 [client]
 rbd cache = false
+rgw thread pool size = 16
 [mon]
+paxos propose interval = 0.1
 mon data = {dir}/mon
 [osd]
 osd data = {dir}/osd.$id

@@ -1,50 +1,66 @@
 //! Free addresses: on loopback, or in the [namespace](crate::network) that the thread has entered.
+//!
+//! Tests run side by side, and a port looks free while its server is down. So each port stays bound to a socket that never listens, until
+//! the test's process ends. The kernel then gives it to nobody else, and lets a server with `SO_REUSEADDR` listen on it.
 
 use crate::network::ADDRESS;
-use std::net::{SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU16, Ordering};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::IntoRawFd;
 
-/// Range of ports, below those that the system uses for outgoing connections (32768 and up): such a connection could take the port of a
-/// server that is just being restarted.
-const PORTS: std::ops::Range<u16> = 12_000..32_000;
+/// Half of the usual limit on open files. Only long runs reserve so many ports.
+const MANY_FILES: i32 = 512;
 
-/// Returns `count` different free addresses. If another process takes one before it is used, the test fails.
+/// Reserves `count` different addresses for this process.
 ///
 /// # Errors
 /// If there are none left.
-pub fn free(count: usize) -> std::io::Result<Vec<SocketAddr>> {
-    // Different processes start at different ports, and a process never reuses a port.
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Each lane of `tests/run` has half of the ports, because a port looks free while its server is restarted.
-    let width = (PORTS.end - PORTS.start) / 2;
-    let first =
-        PORTS.start + if std::env::var_os("SPLINE_LANE").is_some_and(|lane| lane == "1") { width } else { 0 };
-    let begin = std::process::id().wrapping_mul(97) % u32::from(width);
-    let mut held = Vec::new();
-    for _ in 0..width {
-        if held.len() == count {
-            break;
-        }
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = first + ((begin + u32::from(step)) % u32::from(width)) as u16;
-        held.extend(TcpListener::bind((ADDRESS.get(), port)));
+pub fn free(count: usize) -> io::Result<Vec<SocketAddr>> {
+    (0..count).map(|_| reserve()).collect()
+}
+
+fn reserve() -> io::Result<SocketAddr> {
+    let socket =
+        rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    rustix::net::bind(&socket, &SocketAddr::from((ADDRESS.get(), 0)))?;
+    // Only now, so that the kernel has chosen a port that no other socket has.
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    let address = rustix::net::getsockname(&socket)?.try_into()?;
+
+    if socket.into_raw_fd() > MANY_FILES {
+        let files = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
     }
-    if held.len() < count {
-        return Err(std::io::ErrorKind::AddrNotAvailable.into());
-    }
-    held.iter().map(TcpListener::local_addr).collect()
+    Ok(address)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::{TcpListener, TcpStream};
 
     #[test]
     fn addresses_are_distinct_and_never_given_twice() {
-        let (first, second) = (free(20).expect("free"), free(20).expect("free"));
+        // Without the reservation, the kernel would repeat some of so many.
+        let (first, second) = (free(400).expect("free"), free(400).expect("free"));
         let mut all = [first, second].concat();
         all.sort();
         all.dedup();
-        assert_eq!(all.len(), 40);
+        assert_eq!(all.len(), 800);
+    }
+
+    #[test]
+    fn a_reserved_address_refuses_connections_until_a_server_listens() {
+        let address = free(1).expect("free")[0];
+        for _ in 0..2 {
+            assert_eq!(
+                TcpStream::connect(address).expect_err("refused").kind(),
+                io::ErrorKind::ConnectionRefused
+            );
+            let _server = TcpListener::bind(address).expect("listens");
+            TcpStream::connect(address).expect("connects");
+        }
     }
 }

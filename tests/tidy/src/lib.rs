@@ -1,8 +1,8 @@
 //! The rules of the tree: which crate may depend on which, what source files may contain, which licences are allowed, and
 //! that pages refer to what exists.
 //!
-//! Called by this crate's tests only. Each check takes data and returns complaints, so its own tests use made-up data. The tests in
-//! `tests/` check the real tree.
+//! Called by this crate's tests only. Each check takes data and returns complaints, so its own tests use made-up data. The module
+//! `tests` checks the real tree.
 //!
 //! Modules: [`graph`] reads `cargo metadata`; [`layers`] and [`licences`] check it; [`source`] checks Rust files; [`pages`]
 //! checks `*.md`.
@@ -12,3 +12,6 @@ pub mod layers;
 pub mod licences;
 pub mod pages;
 pub mod source;
+
+#[cfg(test)]
+mod tests;

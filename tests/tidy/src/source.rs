@@ -49,6 +49,11 @@ const NOT_IN_STORE: &[&str] =
     &["spline_raft", "spline_wire", "spline_rpc", "openraft", "tonic", "std::net", "tokio::net"];
 const STORE: &str = "cluster/chunkserver/src/store";
 
+/// What only works as root, or starts a guest or Ceph. Continuous integration runs as root, and would not notice it in `make test`.
+const NEEDS_SYSTEM: &[&str] = &["SmallDisk::", "Namespace::", "Ceph::start", "Machine::new", "losetup"];
+/// The tests with real processes.
+const SUITES: &[&str] = &["tests/conformance/tests/", "tests/e2e/tests/", "tests/fault/tests/"];
+
 /// Returns complaints about one file. `path` is relative to the repository.
 pub fn check(path: &str, text: &str) -> Vec<String> {
     let mut complaints = Vec::new();
@@ -73,6 +78,13 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
     if !GENERATED_TYPES.iter().any(|place| path.contains(place)) {
         for word in GENERATED.iter().filter(|word| text.contains(**word)) {
             complain(format!("names generated types, which stop at service.rs and transport: {word}"));
+        }
+    }
+    let is_system = path.contains("/system/") || path.contains("/soak/");
+    if !is_system && SUITES.iter().any(|suite| path.starts_with(suite)) {
+        let ordinary = text.split("\nmod system {").next().unwrap_or(text);
+        for word in NEEDS_SYSTEM.iter().filter(|word| ordinary.contains(**word)) {
+            complain(format!("`make test` runs without root, move this to a module named system: {word}"));
         }
     }
     if path.starts_with(STORE) {
@@ -127,6 +139,7 @@ mod tests {
             ("a/src/b/mod.rs", "//! M.\n"),
             ("a/src/b.rs", "fn f() {}\n"),
             ("a/src/b.rs", "//! B.\nuse spline_rpc::mds as pb;\n"),
+            ("tests/fault/tests/disks/a.rs", "//! A.\nfn f() { Ceph::start(1); }\nmod system {}\n"),
             ("cluster/chunkserver/src/store/pool.rs", "//! P.\nuse spline_raft::Group;\n"),
         ] {
             assert_eq!(check(path, text).len(), 1, "{path}");

@@ -37,7 +37,7 @@ impl Side {
     }
 }
 
-/// Returns a section of the report. Without Ceph it has only our figures.
+/// Returns a section of the report.
 ///
 /// # Errors
 /// If a server does not start, or a request fails.

@@ -63,7 +63,7 @@ mod system {
 
     #[test]
     fn rbd_images() -> anyhow::Result<()> {
-        let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
+        let ceph = Ceph::start(1)?;
         let mut place = Place::ours(Front::Vhost, Rig::rbd(ceph, "")?);
         try_all(&place, &BEHAVIOURS)?;
         // tests/fault uses NBD, so that make soak alone tests everything twice.

@@ -1,6 +1,5 @@
-//! What users type: `spline dev`, `make`, config files, and the commands of the manual.
+//! What users type: `spline dev`, `make`, config files, and what the manual says of them.
 
-mod cluster_page;
 mod config_files;
 mod dev;
 mod manual;

@@ -1,4 +1,5 @@
-//! Spline with a real guest kernel, and under a real systemd.
+//! Spline with a real guest kernel, under a real systemd, and on its default ports.
 
+mod cluster_page;
 mod guest;
 mod systemd;

@@ -1,7 +1,8 @@
 //! Files that a gateway has lent to nebd: clients keep working without the gateway, after the file was deleted, with a failing disk, and
-//! without io_uring. Needs root for loop devices and a kernel setting.
+//! without io_uring.
 
 use anyhow::{Context, ensure};
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
@@ -136,25 +137,13 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
     Ok(())
 }
 
-/// The kernel setting that restricts io_uring. Dropping this restores the previous value.
-struct IoUring(String);
-
-impl IoUring {
-    const SETTING: &str = "/proc/sys/kernel/io_uring_disabled";
-
-    fn forbid() -> anyhow::Result<Self> {
-        let before = std::fs::read_to_string(Self::SETTING).context("Linux 6.6 or later has this setting")?;
-        std::fs::write(Self::SETTING, "2").context("only root may change it")?;
-        Ok(Self(before))
-    }
-}
-
-impl Drop for IoUring {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::write(Self::SETTING, &self.0) {
-            eprintln!("io_uring stays forbidden: {error}");
-        }
-    }
+/// Forbids io_uring to this thread and the processes that it starts. The error is that of `kernel.io_uring_disabled` and of containers.
+fn forbid_io_uring() -> anyhow::Result<()> {
+    let rules = [(libc::SYS_io_uring_setup, Vec::new())].into();
+    let refusal = SeccompAction::Errno(libc::EPERM as u32);
+    let filter =
+        SeccompFilter::new(rules, SeccompAction::Allow, refusal, std::env::consts::ARCH.try_into()?)?;
+    Ok(seccompiler::apply_filter(&BpfProgram::try_from(filter)?)?)
 }
 
 #[test]
@@ -164,9 +153,8 @@ fn without_io_uring_threads_serve_the_file() -> anyhow::Result<()> {
     let rig = Rig::file_below(Some(memory.path()), "")?;
     let path = memory.path().canonicalize()?.join("disk.img");
     File::create(&path)?.set_len(EXPORT_BYTES)?;
-    let forbidden = IoUring::forbid()?;
+    forbid_io_uring()?;
     let disk = rig.export_to_guest(&format!("file:{}", path.display()), Shown::default())?;
-    drop(forbidden);
     let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
     guest.wait_for_progress(10 * PROGRESS)?;
     guest.finish()?;

@@ -50,7 +50,7 @@ fn raw_images_come_back_as_they_were() -> anyhow::Result<()> {
     let sh = Shell(stage::start()?);
     // Data across the border of two chunks, written zeros, holes, and an odd end.
     sh.script("truncate -s 15M in; { head -c 2M /dev/urandom; head -c 3M /dev/zero; } >> in; truncate -s 36M in; printf end >> in")?;
-    [files, pipes, large_and_sparse, devices, refusals].iter().try_for_each(|step| step(&sh))
+    [files, pipes, large_and_sparse, refusals].iter().try_for_each(|step| step(&sh))
 }
 
 fn files(sh: &Shell) -> anyhow::Result<()> {
@@ -116,25 +116,6 @@ fn large_and_sparse(sh: &Shell) -> anyhow::Result<()> {
         .map(drop)
 }
 
-fn devices(sh: &Shell) -> anyhow::Result<()> {
-    sh.script("head -c 2M /dev/urandom > disk; cp disk before")?;
-    let Ok(device) = sh.script("losetup --find --show disk") else {
-        println!("SKIPPED: the test of block devices needs the right to set up a loop device");
-        return Ok(());
-    };
-    // While it is open, the kernel only notes that it is to be detached.
-    let (device, _open) = (device.trim(), std::fs::File::open(device.trim())?);
-    sh.script(&format!("losetup --detach {device}"))?;
-    sh.refuses(&format!("volume save tiny {device}"), 3, "--overwrite")?;
-    sh.refuses(&format!("volume save vm1@a {device} --overwrite"), 1, "too small")?;
-    sh.json(&format!("volume load {device} device"))?;
-    compare(sh, "device", "before")?;
-    sh.script(&format!(
-        "spline volume save tiny {device} --overwrite; cmp -i 1M disk before; head -c 1M disk > start"
-    ))?;
-    compare(sh, "tiny", "start")
-}
-
 fn refusals(sh: &Shell) -> anyhow::Result<()> {
     let before = sh.names("volume ls")?;
     for format in ["qed", "vmdk", "vdi", "vpc", "vhdx", "qcow2"] {
@@ -192,4 +173,29 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
     is_refusal(&end(save, Signal::TERM)?, 1, "no file was written").and(waits)?;
     assert_eq!(sh.script("test ! -e *.partial; cat out")?, "old\n");
     Ok(())
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn block_devices_are_saved_to_and_loaded_from() -> anyhow::Result<()> {
+        let sh = &Shell(stage::start()?);
+        sh.script(
+            "echo tiny | spline volume load - tiny; spline volume create vm1 36M; spline snap create vm1@a",
+        )?;
+        sh.script("head -c 2M /dev/urandom > disk; cp disk before")?;
+        let device = sh.script("losetup --find --show disk")?;
+        // While it is open, the kernel only notes that it is to be detached.
+        let (device, _open) = (device.trim(), std::fs::File::open(device.trim())?);
+        sh.script(&format!("losetup --detach {device}"))?;
+        sh.refuses(&format!("volume save tiny {device}"), 3, "--overwrite")?;
+        sh.refuses(&format!("volume save vm1@a {device} --overwrite"), 1, "too small")?;
+        sh.json(&format!("volume load {device} device"))?;
+        compare(sh, "device", "before")?;
+        sh.script(&format!(
+            "spline volume save tiny {device} --overwrite; cmp -i 1M disk before; head -c 1M disk > start"
+        ))?;
+        compare(sh, "tiny", "start")
+    }
 }

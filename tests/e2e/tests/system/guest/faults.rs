@@ -11,7 +11,7 @@ use std::io::Write;
 
 /// Answers of the disk to wait for before and after a fault.
 const BEATS: usize = 5;
-/// Rounds of each fault in `make test`.
+/// Rounds of each fault in `make test-system`.
 const USUAL_ROUNDS: usize = 1;
 const SIZE: u64 = 128 << 20;
 /// Name of the added disk in the guest: it comes after the first one and the one with the programs.

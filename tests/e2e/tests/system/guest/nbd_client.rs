@@ -8,7 +8,7 @@ use std::io::Write;
 
 /// Answers of the disk to wait for before and after a fault.
 const BEATS: usize = 10;
-/// Rounds in `make test`.
+/// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 2;
 const VOLUME: &str = "disk";
 const SIZE: u64 = 128 << 20;

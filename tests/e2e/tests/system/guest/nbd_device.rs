@@ -11,7 +11,7 @@ use std::path::Path;
 const MIB: u64 = 1 << 20;
 /// Answers of the disk to wait for before and after a fault.
 const BEATS: usize = 5;
-/// Rounds in `make test`.
+/// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 1;
 
 /// A disk with the programs under test.
@@ -30,7 +30,7 @@ fn programs(rig: &Rig) -> anyhow::Result<String> {
 #[test]
 fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
     outlives(Suite::Bookworm)?;
-    // Linux 6.12 changes a device's size in another way. Its image and another boot take too long for `make test`.
+    // Linux 6.12 changes a device's size in another way. Its image and another boot take too long for `make test-system`.
     if rounds(USUAL_ROUNDS) > USUAL_ROUNDS {
         outlives(Suite::Trixie)?;
         // This runs a whole cluster in the guest. Emulated, only the optimised binaries of `make soak` are fast enough.

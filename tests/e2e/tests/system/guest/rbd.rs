@@ -1,5 +1,5 @@
 //! An image of Ceph as the disk of a guest that writes and verifies, while the gateway is upgraded and killed. Runs in `make soak`: the same
-//! faults are tested with NBD clients in `make test`.
+//! faults are tested with NBD clients in `make test-system`.
 
 use super::scripts::script;
 use anyhow::Context;
@@ -37,15 +37,14 @@ fn upgraded_and_killed(ceph: Ceph, count: usize) -> anyhow::Result<Stalls> {
     Ok(stalls)
 }
 
-#[test]
-fn an_image_of_ceph_is_served_while_the_gateway_changes() {
-    let count = rounds(0);
-    if count == 0 {
-        println!("SKIPPED: a guest on Ceph needs minutes, make soak runs it");
-        return;
+mod soak {
+    use super::*;
+
+    #[test]
+    fn an_image_of_ceph_is_served_while_the_gateway_changes() {
+        let (ceph, count) = (Ceph::start(REPLICAS).expect("Ceph"), rounds(1));
+        let stalls = upgraded_and_killed(ceph, count).expect("no error in the guest");
+        // Not with a macro, because the test harness would hide the table of a successful test.
+        let _ = write!(std::io::stderr(), "\n{stalls}");
     }
-    let Some(ceph) = Ceph::start(REPLICAS).expect("Ceph") else { return };
-    let stalls = upgraded_and_killed(ceph, count).expect("no error in the guest");
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
 }

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use spline_harness::{Machine, Stalls, rounds};
 use std::io::Write;
 
-/// Rounds in `make test`.
+/// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 3;
 /// Rounds of the load to wait for before and after each crash.
 const BEATS: u64 = 5;

@@ -14,7 +14,7 @@ use std::io::Write;
 const BEATS: usize = 5;
 /// Answers to the NBD client.
 const PROGRESS: u64 = 200;
-/// Rounds in `make test`.
+/// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 1;
 const PROGRAM: &str = "spline-nebd";
 

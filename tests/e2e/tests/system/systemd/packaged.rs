@@ -15,7 +15,7 @@ const BEATS: u64 = 5;
 fn install(machine: &Machine, bin_dir: &Path) -> anyhow::Result<String> {
     let out = tempfile::tempdir()?;
     let mut make = Command::new("make");
-    make.args(["deb", "CARGO=true", "--silent", "--directory"]).arg(host::repository());
+    make.args(["deb", "--silent", "--directory"]).arg(host::repository());
     make.arg(format!("BIN_DIR={}", bin_dir.display())).arg(format!("DEB_DIR={}", out.path().display()));
     let said = tool::run(&mut make)?;
     let package = said.lines().find(|line| line.ends_with(".deb")).context("a package's path")?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// Answers of the disk to wait for before and after each event.
 const BEATS: usize = 5;
-/// Rounds in `make test`.
+/// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 1;
 /// How long the gateway stays away at the end, for each round. At most a minute.
 const AWAY: Duration = Duration::from_secs(2);

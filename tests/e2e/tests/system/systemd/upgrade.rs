@@ -7,7 +7,7 @@ use serde_json::Value;
 use spline_harness::{Machine, Stalls, binaries, rounds, wait_until};
 use std::io::Write;
 
-/// Rounds in `make test`.
+/// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 2;
 /// Rounds of the load to wait for before and after each upgrade.
 const BEATS: u64 = 5;

@@ -35,7 +35,7 @@ const CHECKPOINT_LOG: &str = "4M";
 const PURGED_AFTER: u64 = 32 << 20;
 /// Directory for the exports of the other gateway.
 const ELSEWHERE: &str = "elsewhere";
-/// Duration in `make test`.
+/// Duration in `make test-system`.
 const USUAL_TIME: Duration = Duration::from_secs(10);
 /// Fewest steps, even on a slow machine.
 const STEPS_MIN: usize = 6;

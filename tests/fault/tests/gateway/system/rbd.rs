@@ -38,7 +38,7 @@ const CASES: [(&str, Case); 10] = [
 #[test]
 fn images_of_ceph() {
     let replicas = if rounds(1) > 1 { 3 } else { 1 };
-    let Some(ceph) = Ceph::start(replicas).expect("Ceph") else { return };
+    let ceph = Ceph::start(replicas).expect("Ceph");
     let mut rig = Rig::rbd(ceph, "").expect("gateway");
     let mut stalls = Stalls::default();
     let slow = migration::SLOW_CASES.into_iter().filter(|_| rounds(1) > 1);

@@ -144,7 +144,7 @@ mod system {
 
     #[test]
     fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
-        let Some(ceph) = Ceph::start(1)? else { return Ok(()) };
+        let ceph = Ceph::start(1)?;
         let sh = Shell(stage::start()?);
         let script =
             |text: &str| sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()));

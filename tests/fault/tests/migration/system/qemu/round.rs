@@ -30,7 +30,7 @@ pub(super) enum Round {
     Cancel(Moment),
 }
 
-/// The rounds of `make test`.
+/// The rounds of `make test-system`.
 pub(super) const SHORT: [Round; 5] = [
     Plain,
     Cancel(Switchover),

@@ -1,9 +1,9 @@
-//! Servers for S3, on loopback. `SPLINE_S3_SERVER` chooses one: `s3s-fs` (the default) or `seaweedfs`.
+//! Servers for S3, on loopback. `SPLINE_S3_SERVER` chooses one: Ceph's `radosgw` (the default) or `seaweedfs`.
 
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 use spline_harness::cluster::START_LIMIT;
-use spline_harness::{Process, ports, wait_until};
+use spline_harness::{Ceph, Process, Tool, ports, wait_calmly, wait_until};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,24 +17,25 @@ pub(super) const SECRET_KEY: &str = "spline-test-secret";
 pub(super) struct Server {
     pub(super) address: SocketAddr,
     _process: Process,
+    _ceph: Option<Ceph>,
     _dir: tempfile::TempDir,
 }
 
 impl Server {
     pub(super) fn start() -> anyhow::Result<Self> {
         let (dir, address) = (tempfile::tempdir()?, ports::free(1)?[0]);
-        let mut process = match std::env::var("SPLINE_S3_SERVER").as_deref() {
-            Err(_) | Ok("s3s-fs") => s3s_fs(dir.path(), address).context("`make tools` installs s3s-fs")?,
-            Ok("seaweedfs") => {
-                seaweedfs(dir.path(), address).context("SeaweedFS's `weed` must be on PATH")?
+        let (process, ceph) = match std::env::var("SPLINE_S3_SERVER").as_deref() {
+            Err(_) | Ok("radosgw") => {
+                let ceph = Ceph::start(1)?;
+                (radosgw(&ceph, dir.path(), address)?, Some(ceph))
             }
-            Ok(other) => bail!("use s3s-fs or seaweedfs: SPLINE_S3_SERVER={other}"),
+            Ok("seaweedfs") => {
+                (seaweedfs(dir.path(), address).context("SeaweedFS's `weed` must be on PATH")?, None)
+            }
+            Ok(other) => bail!("use radosgw or seaweedfs: SPLINE_S3_SERVER={other}"),
         };
-        wait_until("the S3 server to listen", START_LIMIT, || {
-            process.assert_running()?;
-            Ok(Some(TcpStream::connect(address)?))
-        })?;
-        Ok(Self { address, _process: process, _dir: dir })
+        wait_until("the S3 server to listen", START_LIMIT, || Ok(Some(TcpStream::connect(address)?)))?;
+        Ok(Self { address, _process: process, _ceph: ceph, _dir: dir })
     }
 }
 
@@ -45,14 +46,25 @@ fn run(program: &str, arguments: Vec<String>, dir: &Path) -> anyhow::Result<Proc
     Ok(process)
 }
 
-fn s3s_fs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
-    fs::create_dir(dir.join(BUCKET))?;
-    let flags = format!(
-        "--host {} --port {} --access-key {ACCESS_KEY} --secret-key {SECRET_KEY}",
-        address.ip(),
-        address.port()
+fn radosgw(ceph: &Ceph, dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {
+    let config = ceph.config().display().to_string();
+    let user = format!(
+        "user create --uid spline --display-name spline --access-key {ACCESS_KEY} --secret {SECRET_KEY}"
     );
-    run("s3s-fs", flags.split(' ').map(String::from).chain([dir.display().to_string()]).collect(), dir)
+    Tool::new("radosgw-admin").args(["-c", &config]).args(user.split(' ')).run()?;
+
+    let frontend = format!("--rgw-frontends=beast endpoint={address}");
+    let arguments = ["-f", "-c", &config, "-n", "client.admin", &frontend];
+    let mut process = run("radosgw", arguments.map(String::from).into(), dir)?;
+    wait_calmly("radosgw to make the bucket", START_LIMIT, || {
+        process.assert_running()?;
+        let put = format!(
+            "--fail-with-body --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user {ACCESS_KEY}:{SECRET_KEY} \
+             -H x-amz-content-sha256:UNSIGNED-PAYLOAD http://{address}/{BUCKET}"
+        );
+        Tool::new("curl").args(put.split(' ')).run().map(Some)
+    })?;
+    Ok(process)
 }
 
 fn seaweedfs(dir: &Path, address: SocketAddr) -> anyhow::Result<Process> {

@@ -1,7 +1,8 @@
 //! The rules, applied to this repository.
 
-use spline_tidy::graph::{Graph, root};
-use spline_tidy::{layers, licences, source};
+use crate::graph::{Graph, root};
+use crate::pages::Tree;
+use crate::{layers, licences, source};
 
 fn none(complaints: Vec<String>) {
     assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
@@ -27,4 +28,11 @@ fn source_files_keep_the_rules() {
         source::check(&file.to_string_lossy(), &text)
     };
     none(files.iter().flat_map(judge).collect());
+}
+
+#[test]
+fn links_and_names_of_files_resolve() {
+    let tree = Tree::read(&root()).expect("reads");
+    assert!(tree.pages.contains_key("docs/systemd.md"), "found too few pages: {:?}", tree.pages.keys());
+    none(tree.check());
 }

@@ -1,7 +1,8 @@
-//! Runs the commands of docs/cluster.md.
+//! Runs the commands of docs/cluster.md. They name ports, so they get a network namespace of their own.
 
 use anyhow::{Context, ensure};
 use spline_harness::binaries;
+use spline_harness::network::Namespace;
 use std::path::Path;
 use std::process::Command;
 
@@ -32,7 +33,7 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
     let blocks = blocks(&std::fs::read_to_string(page)?);
     let (build, rest) = blocks.split_first().context("shell blocks")?;
     // Skip the build: the binaries under test exist already, in another directory.
-    ensure!(build.lines().count() == 2 && build.contains("cargo build"), "{build}");
+    ensure!(build.lines().count() == 2 && build.starts_with("make build"), "{build}");
     ensure!(rest.len() == 7, "{rest:?}");
     let mut path = Vec::new();
     for name in BINARIES {
@@ -43,7 +44,8 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
     // Remove everything, whichever command fails.
     let script =
         format!("trap 'spline nbd rm disk0 || true; kill $(jobs -p)' EXIT\n{}\ntrap - EXIT", rest.join("\n"));
-    let output = Command::new("timeout")
+    let mut shell = Command::new("timeout");
+    shell
         .args([LIMIT, "bash", "-euc", &script])
         .env("PATH", std::env::join_paths(path)?)
         .env("TMPDIR", dir.path())
@@ -51,8 +53,8 @@ fn the_page_works_as_written() -> anyhow::Result<()> {
         .env("SPLINE_GATEWAY_ADMIN", "none")
         .env_remove("SPLINE_MDS")
         .env_remove("SPLINE_GATEWAY")
-        .env_remove("SPLINE_RUNTIME_DIR")
-        .output()?;
+        .env_remove("SPLINE_RUNTIME_DIR");
+    let output = Namespace::with_switch()?.within(|| Ok(shell.output()?))?;
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{} {said}", output.status);
     for wanted in ["copysets healthy", "export-size: 10737418240", "read 65536/65536", "export removed"] {
