@@ -6,9 +6,11 @@ use super::exports;
 use crate::nebd::files::SOCKET_PATH_BYTES_MAX;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
@@ -16,6 +18,7 @@ use std::path::{Path, PathBuf};
 pub const CHUNKSERVERS: usize = 3;
 /// Format of the state file. 1: addresses and the last check.
 const STATE_VERSION: u32 = 1;
+const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const STATE_FILE: &str = "state.json";
 const GATEWAY_SOCKET: &str = "gateway.sock";
 /// The gateway's file with the id of its cluster, beside its socket.
@@ -52,6 +55,8 @@ pub struct DevDir {
     root: PathBuf,
     state: State,
     lock: File,
+    /// Without them, another program could get a port before its part listens.
+    _ports: Vec<OwnedFd>,
 }
 
 impl DevDir {
@@ -87,17 +92,17 @@ impl DevDir {
         if fresh {
             empty(&root)?;
         }
-        let state = match std::fs::read_to_string(root.join(STATE_FILE)) {
+        let mut state = match std::fs::read_to_string(root.join(STATE_FILE)) {
             Ok(text) => State::parse(&text).with_context(|| {
                 format!(
                     "state file can not be used, start again without the old data with --fresh: dir={shown}"
                 )
             })?,
-            Err(_) => State::choose()?,
+            Err(_) => State::new(),
         };
         check_whole(&root)?;
-        let mut dir = Self { root, state, lock };
-        dir.state.move_taken_ports()?;
+        let _ports = state.reserve_ports()?;
+        let dir = Self { root, state, lock, _ports };
         dir.save()?;
         std::fs::create_dir_all(dir.runtime_dir())?;
         Ok(dir)
@@ -190,45 +195,55 @@ impl State {
         Ok(serde_json::from_value(value)?)
     }
 
-    fn choose() -> anyhow::Result<Self> {
-        let mut free = free_addresses(2 * CHUNKSERVERS + 4)?.into_iter();
-        let mut next = || free.next().context("too few free ports");
-        Ok(Self {
+    /// The state of a first start, whose ports are not chosen yet.
+    fn new() -> Self {
+        Self {
             version: STATE_VERSION,
-            mds: next()?,
-            chunkservers: [next()?, next()?, next()?],
-            gateway: next()?,
-            metrics: [next()?, next()?, next()?, next()?, next()?],
+            mds: ANY_PORT,
+            chunkservers: [ANY_PORT; _],
+            gateway: ANY_PORT,
+            metrics: [ANY_PORT; _],
             checked: None,
-        })
+        }
     }
 
-    /// Replaces ports that another program uses by now.
-    fn move_taken_ports(&mut self) -> anyhow::Result<()> {
-        let all = [&mut self.mds, &mut self.gateway].into_iter();
-        for address in all.chain(&mut self.chunkservers).chain(&mut self.metrics) {
-            if TcpListener::bind(*address).is_err() {
-                *address = free_addresses(1)?[0];
+    /// Reserves all ports, and replaces those that another program uses by now.
+    fn reserve_ports(&mut self) -> anyhow::Result<Vec<OwnedFd>> {
+        let all = [&mut self.mds, &mut self.gateway]
+            .into_iter()
+            .chain(&mut self.chunkservers)
+            .chain(&mut self.metrics);
+        let (mut reserved, mut taken) = (Vec::new(), Vec::new());
+        for address in all {
+            match reserve(*address) {
+                Ok((socket, bound)) => {
+                    *address = bound;
+                    reserved.push(socket);
+                }
+                Err(_) => taken.push(address),
             }
         }
-        Ok(())
+
+        // Only now, or a new port could be one that is remembered for another part.
+        for address in taken {
+            let (socket, bound) = reserve(ANY_PORT).context("no free port on 127.0.0.1")?;
+            *address = bound;
+            reserved.push(socket);
+        }
+        Ok(reserved)
     }
 }
 
-/// Returns free loopback addresses, all different.
-fn free_addresses(count: usize) -> std::io::Result<Vec<SocketAddr>> {
-    let held: Vec<TcpListener> = (0..count).map(|_| listen_anywhere()).collect::<Result<_, _>>()?;
-    held.iter().map(TcpListener::local_addr).collect()
-}
-
-/// Listens on a free port. The kernel may choose the same port for two processes at the same time, and then refuses the second one when
-/// it begins to listen.
-fn listen_anywhere() -> std::io::Result<TcpListener> {
-    let mut tries = (0..100).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
-    let is_taken = |tried: &std::io::Result<_>| {
-        tried.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
-    };
-    tries.find(|tried| !is_taken(tried)).unwrap_or_else(|| Err(std::io::ErrorKind::AddrInUse.into()))
+/// Binds a socket that never listens. The kernel then chooses its port for no other socket, but a part can listen on it.
+fn reserve(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    // A remembered port may have connections of the last run in TIME_WAIT. A new one must not be shared with any socket.
+    sockopt::set_socket_reuseaddr(&socket, address.port() != 0)?;
+    net::bind(&socket, &address)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    let bound = net::getsockname(&socket)?.try_into()?;
+    Ok((socket, bound))
 }
 
 fn write_state(root: &Path, state: &State) -> anyhow::Result<()> {
@@ -294,6 +309,7 @@ fn empty(root: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::TcpListener;
 
     #[test]
     fn ports_are_remembered_and_the_directory_is_locked() {
@@ -378,9 +394,12 @@ mod tests {
 
     #[test]
     fn a_taken_port_is_replaced() {
-        let mut state = State::choose().expect("chooses");
+        let mut state = State::new();
+        let _reserved = state.reserve_ports().expect("chooses");
+        let others = state.chunkservers;
         let taken = TcpListener::bind(state.mds).expect("takes");
-        state.move_taken_ports().expect("moves");
+        state.reserve_ports().expect("moves");
+        assert_eq!(state.chunkservers, others);
         assert_ne!(state.mds, taken.local_addr().expect("address"));
     }
 
