@@ -1,4 +1,31 @@
-//! Compiles the `.proto` files with protox, so that no protoc is needed.
+//! Compiles the `.proto` files with protox, so that no protoc is needed. Services become calls of the macro in `src/stub.rs`.
+
+use heck::ToSnakeCase;
+use prost_build::{Method, Service, ServiceGenerator};
+
+struct Stubs;
+
+impl ServiceGenerator for Stubs {
+    fn generate(&mut self, Service { name, package, methods, .. }: Service, code: &mut String) {
+        let (mut unary, mut streaming) = (String::new(), String::new());
+        for method in methods {
+            let Method { name, proto_name, input_type, output_type, .. } = &method;
+            assert!(!method.client_streaming, "src/stub.rs has no streams of requests: call={proto_name}");
+            let call = format!("{proto_name:?} => {name}({input_type}) -> {output_type}");
+            if method.server_streaming {
+                streaming += &format!("{call} as {proto_name}Stream;\n");
+            } else {
+                unary += &format!("{call};\n");
+            }
+        }
+
+        let module = name.to_snake_case();
+        *code += &format!(
+            "crate::stub::service! {{\n\"{package}.{name}\" => {name}, {module}_client::{name}Client, {module}_server::{name}Server;\n\
+             unary {{\n{unary}}}\nstreaming {{\n{streaming}}}\n}}\n"
+        );
+    }
+}
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -7,6 +34,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     paths.retain(|path| path.extension().is_some_and(|ending| ending == "proto"));
     paths.sort();
     let files = protox::compile(paths, ["proto"])?;
-    tonic_prost_build::configure().compile_fds(files)?;
+    prost_build::Config::new().service_generator(Box::new(Stubs)).compile_fds(files)?;
     Ok(())
 }

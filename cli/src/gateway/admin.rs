@@ -12,7 +12,6 @@ use spline_rpc::gateway::gateway_client::GatewayClient;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 /// Longest wait for a gateway's status, which it has in memory.
@@ -113,7 +112,7 @@ pub struct TryAgain(String);
 /// A connection to the service.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    client: GatewayClient<Channel>,
+    client: GatewayClient,
     address: String,
 }
 

@@ -7,7 +7,7 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status};
 
 /// Longest call: the minute for which the metadata server waits for a worker, and an election.
 const RELAY_LIMIT: Duration = Duration::from_secs(70);
@@ -148,7 +148,7 @@ impl MdsClient {
         &self,
         repeat: Repeat,
         message: M,
-        send: impl Fn(BackupsClient<Channel>, Request<M>) -> F,
+        send: impl Fn(BackupsClient, Request<M>) -> F,
     ) -> anyhow::Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -2,6 +2,7 @@
 
 use super::MdsClient;
 use anyhow::{Context, ensure};
+use futures_util::TryStreamExt;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::recovery_client::RecoveryClient;
@@ -37,7 +38,7 @@ impl MdsClient {
         });
         let (mut pieces, mut bytes, mut keys, mut total) = (asked.await?, Vec::new(), Vec::new(), None);
         while let Some(piece) =
-            tokio::time::timeout(PIECE_LIMIT, pieces.message()).await.context(BROKEN)?.context(BROKEN)?
+            tokio::time::timeout(PIECE_LIMIT, pieces.try_next()).await.context(BROKEN)?.context(BROKEN)?
         {
             bytes.extend(piece.data);
             keys.extend(piece.authority_keys);

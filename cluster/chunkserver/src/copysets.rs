@@ -323,7 +323,8 @@ impl Copysets {
         }
         let shared = Arc::new(Shared::new(id, dir, found, Arc::clone(&self.disk), Arc::clone(&self.metrics)));
         let machine = CopysetMachine::new(Arc::clone(&shared));
-        let group = match self.host.start_group(GroupId(id.get()), node_of(replica), machine).await {
+        let group = match self.host.start_group(GroupId(id.get()), node_of(replica), Box::new(machine)).await
+        {
             Err(RaftError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 self.unlogged.lock().expect("no panic under the lock").insert((id, replica));
                 anyhow::bail!("its log is damaged, it will be replaced: copyset={id} error={error}");

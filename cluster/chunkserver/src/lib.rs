@@ -36,6 +36,7 @@ use annex::LargeWrites;
 use anyhow::Context;
 use copyset::{ServerState, host_of};
 use copysets::{Copysets, are_there};
+use futures_util::future::BoxFuture;
 use heartbeat::Heartbeat;
 use heartbeat::book::Told;
 use heartbeat::transport::{MdsClient, MdsError, Registered};
@@ -84,7 +85,12 @@ impl Chunkserver {
     /// # Errors
     /// If the directory is in use, has an unknown version or can not be read, or if the listener or the log can
     /// not be opened.
-    pub async fn start(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+    pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
+        Box::pin(Self::open(config, registry))
+    }
+
+    async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
         let open_chunks = open_files::chunks(config.open_chunks)?;
         let mut data = DataDir::open(&config.data_dir)?;

@@ -236,25 +236,27 @@ impl StateMachine for CopysetMachine {
         Checkpoint { position, membership }
     }
 
-    async fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> io::Result<Vec<Answer>> {
-        let start = Instant::now();
-        if let Some((last, _)) = batch.last() {
-            // While the lock is held, a piece is arriving. The next batch will do.
-            if let Ok(mut incoming) = self.shared.incoming.try_lock() {
-                may_wait(|| incoming.overtaken_at(*last, &self.shared.store, &self.shared.dir))?;
+    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            if let Some((last, _)) = batch.last() {
+                // While the lock is held, a piece is arriving. The next batch will do.
+                if let Ok(mut incoming) = self.shared.incoming.try_lock() {
+                    may_wait(|| incoming.overtaken_at(*last, &self.shared.store, &self.shared.dir))?;
+                }
+                self.shared.begun.store(last.index, Ordering::Release);
             }
-            self.shared.begun.store(last.index, Ordering::Release);
-        }
-        if batch.len() > 1 {
-            may_wait(|| self.read_ahead(&batch));
-        }
-        let mut answers = Vec::with_capacity(batch.len());
-        for (position, command) in batch {
-            answers.push(encode_answer(self.apply_one(position, command).await?));
-        }
-        self.shared.ages().applied = self.shared.begun.load(Ordering::Acquire);
-        self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
-        Ok(answers)
+            if batch.len() > 1 {
+                may_wait(|| self.read_ahead(&batch));
+            }
+            let mut answers = Vec::with_capacity(batch.len());
+            for (position, command) in batch {
+                answers.push(encode_answer(self.apply_one(position, command).await?));
+            }
+            self.shared.ages().applied = self.shared.begun.load(Ordering::Acquire);
+            self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
+            Ok(answers)
+        })
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
@@ -275,21 +277,23 @@ impl StateMachine for CopysetMachine {
         Ok(Box::new(Sink::new(Arc::clone(&self.shared), Arc::clone(&self.staged))))
     }
 
-    async fn installed(&mut self, checkpoint: Checkpoint) -> io::Result<()> {
-        let staged = self.staged.lock().expect("no panic under the lock").take();
-        let staged = staged.ok_or_else(|| io::Error::other("no snapshot was received completely"))?;
-        if staged.position != checkpoint.position {
-            let fence = staged.position;
-            let log = checkpoint.position;
-            return Err(io::Error::other(format!(
-                "snapshot's fence has another position than the snapshot: {fence:?} {log:?}"
-            )));
-        }
-        let fence = staged.fence.clone();
-        let adopt = move |shared: &Shared| Ok(staged.adopt(shared, &checkpoint)?);
-        patiently(&self.shared, Work::Checkpoint, adopt).await?;
-        *self.shared.fence.write().expect("no panic under the lock") = fence;
-        Ok(())
+    fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let staged = self.staged.lock().expect("no panic under the lock").take();
+            let staged = staged.ok_or_else(|| io::Error::other("no snapshot was received completely"))?;
+            if staged.position != checkpoint.position {
+                let fence = staged.position;
+                let log = checkpoint.position;
+                return Err(io::Error::other(format!(
+                    "snapshot's fence has another position than the snapshot: {fence:?} {log:?}"
+                )));
+            }
+            let fence = staged.fence.clone();
+            let adopt = move |shared: &Shared| Ok(staged.adopt(shared, &checkpoint)?);
+            patiently(&self.shared, Work::Checkpoint, adopt).await?;
+            *self.shared.fence.write().expect("no panic under the lock") = fence;
+            Ok(())
+        })
     }
 }
 

@@ -254,6 +254,11 @@ impl Client {
     }
 }
 
+/// An address that stays free while its server is down.
+fn reserved() -> String {
+    spline_harness::ports::free(1).expect("a free port")[0].to_string()
+}
+
 async fn start(dir: &std::path::Path, mds: SocketAddr, listen: &str) -> Chunkserver {
     start_counting(dir, mds, listen, &mut Registry::default()).await
 }
@@ -277,11 +282,11 @@ async fn start_counting(
 #[tokio::test(flavor = "multi_thread")]
 async fn io_fencing_restart_and_a_lost_server() {
     let mds = Mds::new(3);
-    let (at, serving) = mds.serve("127.0.0.1:0").await;
+    let (at, serving) = mds.serve(&reserved()).await;
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
     let mut servers = Vec::new();
     for dir in &dirs {
-        servers.push(start(dir.path(), at, "127.0.0.1:0").await);
+        servers.push(start(dir.path(), at, &reserved()).await);
     }
     assert_eq!(servers[2].id(), ChunkserverId::new(3));
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
@@ -354,11 +359,11 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
     let mds = Mds::new(1);
     let state = || mds.state.lock().expect("test");
     state().grows = true;
-    let (at, _serving) = mds.serve("127.0.0.1:0").await;
+    let (at, _serving) = mds.serve(&reserved()).await;
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
     let mut servers = Vec::new();
     for dir in &dirs {
-        servers.push(start(dir.path(), at, "127.0.0.1:0").await);
+        servers.push(start(dir.path(), at, &reserved()).await);
     }
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     let mut client = Client::new(&addresses);
@@ -396,7 +401,7 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_after_a_clean_stop_replays_nothing() {
     let mds = Mds::new(1);
-    let (at, _serving) = mds.serve("127.0.0.1:0").await;
+    let (at, _serving) = mds.serve(&reserved()).await;
     let dir = tempfile::tempdir().expect("tempdir");
     let mut server = start(dir.path(), at, "127.0.0.1:0").await;
     // A shutdown has a few seconds for its checkpoints. That may be too little while other tests use the disk;
@@ -425,7 +430,7 @@ async fn a_start_after_a_clean_stop_replays_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_election_time_than_the_clusters_ends_the_start() {
     let mds = Mds::new(1);
-    let (at, serving) = mds.serve("127.0.0.1:0").await;
+    let (at, serving) = mds.serve(&reserved()).await;
     let dir = tempfile::tempdir().expect("tempdir");
     let longer = Config {
         data_dir: dir.path().to_owned(),
@@ -455,11 +460,11 @@ async fn another_election_time_than_the_clusters_ends_the_start() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_chunk_is_copied_from_the_peers() {
     let mds = Mds::new(3);
-    let (at, _serving) = mds.serve("127.0.0.1:0").await;
+    let (at, _serving) = mds.serve(&reserved()).await;
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
     let mut servers = Vec::new();
     for dir in &dirs {
-        servers.push(start(dir.path(), at, "127.0.0.1:0").await);
+        servers.push(start(dir.path(), at, &reserved()).await);
     }
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     let mut client = Client::new(&addresses);
@@ -519,7 +524,7 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_fails_ends_the_process() {
     let mds = Mds::new(1);
-    let (at, _serving) = mds.serve("127.0.0.1:0").await;
+    let (at, _serving) = mds.serve(&reserved()).await;
     let dir = tempfile::tempdir().expect("tempdir");
     // A write beyond the limit on file sizes fails. The signal for it must be ignored, or it would end the
     // process.

@@ -102,7 +102,7 @@ pub(crate) async fn open(
         host.shutdown().await;
         bail!("the raft log is missing but the tables are not; {REMEDY}: data_dir={shown}");
     }
-    let group = host.start_group(GROUP, node, machine).await?;
+    let group = host.start_group(GROUP, node, Box::new(machine)).await?;
     let founds = is_new && identity.id == Some(MemberId::FIRST);
     if founds {
         group.bootstrap(&[node]).await?;

@@ -52,6 +52,7 @@ pub use config::Config;
 
 use anyhow::{Context as _, bail};
 use directory::Directory;
+use futures_util::future::BoxFuture;
 use ledger::Ledger;
 use members::Members;
 use metrics::Metrics;
@@ -99,7 +100,12 @@ impl Mds {
     /// # Errors
     /// If a configured value is invalid or something can not be opened; if another process uses the directory; if the raft log is missing
     /// although the tables exist.
-    pub async fn start(config: Config, registry: &mut Registry) -> anyhow::Result<Mds> {
+    pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
+        Box::pin(Self::open(config, registry))
+    }
+
+    async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check().map_err(anyhow::Error::msg)?;
         let listener = TcpListener::bind(config.listen)
             .await

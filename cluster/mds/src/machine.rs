@@ -109,29 +109,31 @@ impl StateMachine for Machine {
         self.checkpoint.clone()
     }
 
-    async fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> io::Result<Vec<Answer>> {
-        let start = Instant::now();
-        let mut answers = Vec::with_capacity(batch.len());
-        for (position, command) in &batch {
-            answers.push(self.apply_one(*position, command)?);
-        }
-        let last = batch.last().map(|(position, _)| *position);
-        let newer = last.filter(|last| self.applied.is_none_or(|applied| applied.index < last.index));
-        if let Some(last) = newer {
-            let (rows, level): (Vec<_>, _) = self.state.write(|state| {
-                let changed = state.take_changed();
-                (changed.into_iter().map(|key| (key, state.row(key))).collect(), state.format_level())
-            });
-            // A newer build raised the level and ended before it had written the tables.
-            level.is_known().map_err(io::Error::other)?;
-            let store = Arc::clone(&self.store);
-            blocking(move || store.record(&rows, last, level)).await?;
-            self.level.raise(level);
-            self.applied = Some(last);
-            self.state.is_at(self.applied);
-            self.metrics.batch(start.elapsed());
-        }
-        Ok(answers)
+    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            let mut answers = Vec::with_capacity(batch.len());
+            for (position, command) in &batch {
+                answers.push(self.apply_one(*position, command)?);
+            }
+            let last = batch.last().map(|(position, _)| *position);
+            let newer = last.filter(|last| self.applied.is_none_or(|applied| applied.index < last.index));
+            if let Some(last) = newer {
+                let (rows, level): (Vec<_>, _) = self.state.write(|state| {
+                    let changed = state.take_changed();
+                    (changed.into_iter().map(|key| (key, state.row(key))).collect(), state.format_level())
+                });
+                // A newer build raised the level and ended before it had written the tables.
+                level.is_known().map_err(io::Error::other)?;
+                let store = Arc::clone(&self.store);
+                blocking(move || store.record(&rows, last, level)).await?;
+                self.level.raise(level);
+                self.applied = Some(last);
+                self.state.is_at(self.applied);
+                self.metrics.batch(start.elapsed());
+            }
+            Ok(answers)
+        })
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
@@ -149,22 +151,24 @@ impl StateMachine for Machine {
         Ok(Box::new(snapshot::Sink::new(Arc::clone(&self.store))))
     }
 
-    async fn installed(&mut self, checkpoint: Checkpoint) -> io::Result<()> {
-        let store = Arc::clone(&self.store);
-        let recorded = checkpoint.clone();
-        let loaded = blocking(move || {
-            store.record_checkpoint(&recorded)?;
-            store.load()
+    fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let store = Arc::clone(&self.store);
+            let recorded = checkpoint.clone();
+            let loaded = blocking(move || {
+                store.record_checkpoint(&recorded)?;
+                store.load()
+            })
+            .await?;
+            self.level.raise(loaded.state.format_level());
+            let old = self.state.write(|state| std::mem::replace(state, loaded.state));
+            // Freeing a large state takes long.
+            tokio::task::spawn_blocking(move || drop(old));
+            self.applied = loaded.applied;
+            self.state.is_at(self.applied);
+            self.checkpoint = checkpoint;
+            Ok(())
         })
-        .await?;
-        self.level.raise(loaded.state.format_level());
-        let old = self.state.write(|state| std::mem::replace(state, loaded.state));
-        // Freeing a large state takes long.
-        tokio::task::spawn_blocking(move || drop(old));
-        self.applied = loaded.applied;
-        self.state.is_at(self.applied);
-        self.checkpoint = checkpoint;
-        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@ use crate::state::MetaState;
 use crate::store::Store;
 use crate::{Config, TABLES, dump, members};
 use anyhow::{Context, bail, ensure};
+use futures_util::future::LocalBoxFuture;
 use spline_types::Level;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -47,7 +48,16 @@ pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> 
 ///
 /// # Errors
 /// As [`restore`], and if that file can not be read.
-pub async fn restore_with_key(source: Source<'_>, key: Option<&Path>, config: &Config) -> anyhow::Result<()> {
+pub fn restore_with_key<'a>(
+    source: Source<'a>,
+    key: Option<&'a Path>,
+    config: &'a Config,
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    // Boxed for the same reason as `Mds::start`.
+    Box::pin(restore_from(source, key, config))
+}
+
+async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     fs::create_dir_all(dir)
         .with_context(|| format!("can not create the data directory: data_dir={}", dir.display()))?;

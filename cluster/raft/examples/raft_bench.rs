@@ -33,8 +33,8 @@ impl StateMachine for Counting {
     fn checkpoint(&self) -> Checkpoint {
         Checkpoint::default()
     }
-    async fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> io::Result<Vec<Answer>> {
-        Ok(vec![Bytes::new(); batch.len()])
+    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+        Box::pin(async move { Ok(vec![Bytes::new(); batch.len()]) })
     }
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
         Box::new(NoJob)
@@ -45,8 +45,8 @@ impl StateMachine for Counting {
     fn snapshot_sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
         Err(io::Error::other("the benchmark has nothing to receive"))
     }
-    async fn installed(&mut self, _checkpoint: Checkpoint) -> io::Result<()> {
-        Ok(())
+    fn installed(&mut self, _checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 
@@ -95,7 +95,8 @@ async fn leaders(hosts: &[RaftHost], count: u32) -> Vec<Group> {
     for id in 0..count {
         let mut replicas = Vec::new();
         for (host, node) in hosts.iter().zip(&members) {
-            replicas.push(host.start_group(GroupId(id), *node, Counting).await.expect("group starts"));
+            replicas
+                .push(host.start_group(GroupId(id), *node, Box::new(Counting)).await.expect("group starts"));
         }
         for replica in &replicas {
             replica.bootstrap(&members).await.expect("bootstrap");

@@ -135,11 +135,11 @@ pub(crate) enum Purge {
 pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), RaftError> {
     let _one = member.checkpointing.lock().await;
     let mut raft = member.raft.clone();
-    let Some(applied) = raft.borrow_watched().last_applied else { return Ok(()) };
+    let Some(applied) = member.applied() else { return Ok(()) };
     // An existing checkpoint will do if it covers everything that is to be purged.
     let target = match purge {
-        Purge::Upto(index) => applied.index.min(index),
-        Purge::All | Purge::Usual(_) => applied.index,
+        Purge::Upto(index) => applied.min(index),
+        Purge::All | Purge::Usual(_) => applied,
     };
     let mut ask_at = tokio::time::Instant::now();
     let built = loop {
@@ -174,5 +174,58 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
     match upto {
         Some(index) => member.replica.purge(index).await,
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::registry::Registry;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::command::{GroupId, HostId, LogCommand};
+    use crate::group::Role;
+    use crate::host::{RaftConfig, RaftHost};
+    use crate::pulse::tests::{Nothing, until};
+
+    /// The state machine answers a write, and the core publishes only afterwards that it is applied. Here the core stands still meanwhile.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_checkpoint_covers_a_write_that_was_just_answered() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let config = RaftConfig::new(dir.path().to_owned(), HostId(1));
+        let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
+        let (raft, parts) =
+            host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
+        let group = host.0.enter(GroupId(1), NodeId(1), Arc::new(raft.clone()), parts);
+        group.bootstrap(&[NodeId(1)]).await.expect("bootstraps");
+        until("it leads", &group, |group| {
+            group.status().role == Role::Leader && group.status().applied == group.status().last_log
+        })
+        .await;
+        group.save().await.expect("saves");
+        let saved = group.member.raft.borrow_watched().snapshot;
+
+        let (machine, machine_held) = oneshot::channel::<()>();
+        let hold = raft.external_state_machine_request(|_| Box::pin(async { drop(machine_held.await) }));
+        hold.await.expect("is queued");
+        let proposer = group.clone();
+        let write = tokio::spawn(async move { proposer.propose(LogCommand::default()).await });
+        until("it is committed", &group, |group| group.member.raft.borrow_watched().local_committed > saved)
+            .await;
+
+        let ((core, core_held), (entered, has_entered)) = (oneshot::channel::<()>(), oneshot::channel());
+        let hold = raft.external_request(|_| {
+            tokio::task::block_in_place(|| drop((entered.send(()), core_held.blocking_recv())));
+        });
+        hold.await.expect("is queued");
+        has_entered.await.expect("the core stands still");
+        drop(machine);
+        write.await.expect("ends").expect("is answered");
+
+        assert!(group.member.has_unsaved(), "a shutdown would make no checkpoint");
+        let (outcome, ()) = tokio::join!(biased; group.save(), async { drop(core) });
+        outcome.expect("saves");
+        assert_eq!(group.member.raft.borrow_watched().snapshot, group.member.log.last());
+        host.shutdown().await;
     }
 }

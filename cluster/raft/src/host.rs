@@ -173,12 +173,12 @@ pub(crate) struct Parts {
 
 impl HostState {
     /// Starts openraft with the group's log. The peers and the clock do not know the replica yet.
-    pub(crate) async fn start_raft<S: StateMachine>(
+    pub(crate) async fn start_raft(
         &self,
         id: GroupId,
         node: NodeId,
-        machine: S,
-    ) -> Result<(Raft<TypeConfig, Adapter<S>>, Parts), RaftError> {
+        machine: Box<dyn StateMachine>,
+    ) -> Result<(Raft<TypeConfig, Adapter>, Parts), RaftError> {
         let log = LogStore::open(self.wal.clone(), id, self.level.clone())?;
         let (alive, machine_gone) = oneshot::channel();
         let started = Arc::new(AtomicBool::new(false));
@@ -330,19 +330,22 @@ impl RaftHost {
     ///
     /// # Errors
     /// `AlreadyStarted`; `Io` if its log can not be read.
-    pub async fn start_group<S: StateMachine>(
+    pub fn start_group(
         &self,
         id: GroupId,
         node: NodeId,
-        machine: S,
-    ) -> Result<Group, RaftError> {
-        let host = &self.0;
-        let _one = host.changing.lock().await;
-        if host.member(id).is_some() {
-            return Err(RaftError::AlreadyStarted(id.0));
-        }
-        let (raft, parts) = host.start_raft(id, node, machine).await?;
-        Ok(host.enter(id, node, Arc::new(raft), parts))
+        machine: Box<dyn StateMachine>,
+    ) -> BoxFuture<'_, Result<Group, RaftError>> {
+        // An `async fn` is compiled in each crate that awaits it, and with it all of openraft.
+        Box::pin(async move {
+            let host = &self.0;
+            let _one = host.changing.lock().await;
+            if host.member(id).is_some() {
+                return Err(RaftError::AlreadyStarted(id.0));
+            }
+            let (raft, parts) = host.start_raft(id, node, machine).await?;
+            Ok(host.enter(id, node, Arc::new(raft), parts))
+        })
     }
 
     /// Stops the replica and deletes its log. The user deletes what its state machine has stored.

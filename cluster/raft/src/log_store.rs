@@ -73,6 +73,8 @@ struct State {
     appended: u64,
     marks: VecDeque<(u64, u64)>,
     checkpointed: u64,
+    /// The last entry whose commands the state machine has applied since the start.
+    applied: Option<u64>,
     /// The last large entry, and when it was appended or found at the start.
     large: Option<(u64, Moment)>,
 }
@@ -150,6 +152,16 @@ impl LogStore {
     pub(crate) fn bytes_since_checkpoint(&self) -> u64 {
         let state = self.state();
         state.appended.saturating_sub(state.checkpointed)
+    }
+
+    /// Notes that the commands up to entry `index` are applied. Called before they are answered.
+    pub(crate) fn note_applied(&self, index: u64) {
+        self.state().applied = Some(index);
+    }
+
+    /// The last index given to [`note_applied`](Self::note_applied).
+    pub(crate) fn applied(&self) -> Option<u64> {
+        self.state().applied
     }
 
     /// Notes that a checkpoint covers everything up to `index`.

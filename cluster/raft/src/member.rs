@@ -226,10 +226,15 @@ impl Member {
         }
     }
 
+    /// The last applied entry. openraft publishes that only after writes were answered and reads have seen them, so the adapter notes it too.
+    pub(crate) fn applied(&self) -> Option<u64> {
+        let published = self.raft.borrow_watched().last_applied.map(|id| id.index);
+        published.max(self.log.applied())
+    }
+
     /// Whether anything was applied since the last checkpoint.
     pub(crate) fn has_unsaved(&self) -> bool {
-        let raft = self.raft.borrow_watched();
-        raft.last_applied > raft.snapshot
+        self.applied() > self.raft.borrow_watched().snapshot.map(|id| id.index)
     }
 
     pub(crate) fn state(&self) -> ServerState {

@@ -19,8 +19,8 @@ use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
 use crate::error::RaftError;
 use crate::places::Placed;
+use crate::state_machine::SnapshotSink;
 use crate::state_machine::adapter::{Adapter, SnapshotData};
-use crate::state_machine::{SnapshotSink, StateMachine};
 use crate::types::{
     AppendRequest, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest, TypeConfig, Vote,
     VoteRequest, VoteResponse,
@@ -68,7 +68,7 @@ fn stopped(fatal: Fatal<TypeConfig>) -> RaftError {
     RaftError::Stopped(fatal.to_string())
 }
 
-impl<S: StateMachine> Replica for Raft<TypeConfig, Adapter<S>> {
+impl Replica for Raft<TypeConfig, Adapter> {
     fn metrics(&self) -> MetricsReceiver {
         Raft::metrics(self)
     }

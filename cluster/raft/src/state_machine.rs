@@ -4,7 +4,6 @@
 //! Knows no openraft type. Invariants: `replicas_identical` (apply is deterministic), `log_before_chunk` (an
 //! entry is applied only once it is durable on a majority and in this replica's own log).
 
-use std::future::Future;
 use std::io;
 
 use bytes::Bytes;
@@ -29,15 +28,14 @@ pub struct Checkpoint {
 /// `apply` gets committed entries in log order. After a restart everything past the last durable checkpoint is
 /// applied again, so `apply` must be idempotent. Commands of one entry share its position and come in one
 /// batch.
+///
+/// Groups hold it as a trait object, so that openraft is compiled once, in this crate.
 pub trait StateMachine: Send + Sync + 'static {
     /// Returns what the last durable checkpoint recorded. Called once, when the group starts.
     fn checkpoint(&self) -> Checkpoint;
 
     /// Applies a batch in order and returns one answer per command. An `Err` is fatal and stops this replica.
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> impl Future<Output = io::Result<Vec<Answer>>> + Send;
+    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>>;
 
     /// Notes what is dirty now. Must be cheap. `apply` is called again while the job runs.
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob>;
@@ -57,7 +55,7 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Called after the sink's `finish`: loads the state that the sink wrote and records the checkpoint
     /// durably.
-    fn installed(&mut self, checkpoint: Checkpoint) -> impl Future<Output = io::Result<()>> + Send;
+    fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>>;
 }
 
 /// A checkpoint that is being made.

@@ -20,6 +20,7 @@ mod tasks;
 pub use config::Config;
 
 use anyhow::Context;
+use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use spline_client::{ClientConfig, ClusterClient};
 use std::net::SocketAddr;
@@ -51,7 +52,12 @@ impl Worker {
     ///
     /// # Errors
     /// If a setting is wrong, or the address can not be listened on.
-    pub async fn start(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+    pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
+        Box::pin(Self::open(config, registry))
+    }
+
+    async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
         let socket = TcpListener::bind(config.listen).await;
         let socket = socket.with_context(|| format!("can not listen: listen={}", config.listen))?;

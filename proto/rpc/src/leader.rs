@@ -4,19 +4,20 @@
 //! enough. While the servers elect a leader, the call is repeated. Must never know what a call means.
 
 mod book;
+mod search;
 
-use crate::caller::name_user;
 use crate::channel::{self, Way};
 use crate::cluster_id::{ClusterId, OtherCluster};
 use crate::fault::cause_of;
 use crate::mds::ListMembersRequest;
 use crate::mds::members_client::MembersClient;
 use book::Book;
+use search::Search;
 use spline_trust::Role;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
@@ -29,8 +30,6 @@ const NOT_LEADER: &str = "spline-not-leader";
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// A server that is silent for so long counts as dead, if there are others. They replace a silent leader after the same time.
 const SILENCE: Duration = Duration::from_millis(500);
-/// Pause between two rounds of all servers during an election, which takes ten times as long.
-const PAUSE: Duration = Duration::from_millis(25);
 
 /// Lists the addresses of all servers in an answer.
 pub fn name_servers(metadata: &mut MetadataMap, addresses: &[String]) {
@@ -196,62 +195,20 @@ impl Leader {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let begun = Instant::now();
+        // This is compiled again for each kind of call, so all that can be is in `Search`.
+        let mut search = Search::new(self, call);
         loop {
-            let (mut tried, mut stranger, mut has_followers) = (BTreeMap::new(), None, false);
-            while let Some(address) = self.next(&tried) {
-                let channel = match self.reach(&address, call.repeat).await {
-                    Ok(channel) => channel,
-                    Err(why) => {
-                        self.missed(&address);
-                        tried.insert(address, why);
-                        continue;
-                    }
-                };
-                let mut request = Request::new(message.clone());
-                request.set_timeout(self.limit);
-                if let Some(cluster) = call.cluster {
-                    cluster.attach(request.metadata_mut());
+            let (address, channel, request) = search.next().await?;
+            // The deadline in the request has no effect on a server that does not respond at all.
+            let sent = tokio::time::timeout(self.limit, send(channel, request.map(|()| message.clone())));
+            match sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
+                Ok(response) if search.accept(&address, response.metadata()) => {
+                    let cluster = ClusterId::named_in(response.metadata());
+                    return Ok(Answered { message: response.into_inner(), address, cluster });
                 }
-                if let Some(user) = &self.user {
-                    name_user(request.metadata_mut(), user);
-                }
-                // The deadline in the request has no effect on a server that does not respond at all.
-                let sent = tokio::time::timeout(self.limit, send(channel, request));
-                let answer =
-                    sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-                let metadata = answer.as_ref().map_or_else(Status::metadata, Response::metadata);
-                let cluster = ClusterId::named_in(metadata);
-                if let Some(Err(other)) = call.cluster.map(|own| own.check(cluster.as_ref())) {
-                    tried.insert(address.clone(), other.to_string());
-                    stranger = Some(Failure::OtherCluster { address, other });
-                    continue;
-                }
-                let is_follower = metadata.contains_key(NOT_LEADER);
-                if let Some(listed) = metadata.get(SERVERS).and_then(|value| value.to_str().ok()) {
-                    lock(&self.book).learn(listed, answer.is_ok());
-                }
-                let status = match answer {
-                    Ok(response) => {
-                        lock(&self.book).prefer(&address);
-                        return Ok(Answered { message: response.into_inner(), address, cluster });
-                    }
-                    Err(status) => status,
-                };
-                if !is_follower && (call.repeat == Repeat::Never || !is_passing(&status)) {
-                    return Err(Failure::Refused { address, status });
-                }
-                has_followers |= is_follower;
-                if cluster.is_none() {
-                    self.missed(&address);
-                }
-                tried.insert(address, cause_of(&status));
+                Ok(_) => {}
+                Err(status) => search.refused(address, status)?,
             }
-            if !has_followers || begun.elapsed() >= self.election_limit {
-                return Err(stranger.filter(|_| !has_followers).unwrap_or_else(|| unreachable(&tried)));
-            }
-            // Without a majority there is no leader for long, so the pauses grow.
-            tokio::time::sleep(PAUSE.max(begun.elapsed() / 10)).await;
         }
     }
 
@@ -314,13 +271,6 @@ async fn connect(address: &str, way: Way, silence: Option<Duration>) -> Result<C
 pub fn is_passing(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted)
         || std::error::Error::source(status).is_some()
-}
-
-fn unreachable(tried: &BTreeMap<String, String>) -> Failure {
-    let each: Vec<String> = tried.iter().map(|(address, why)| format!("{address}: {why}")).collect();
-    Failure::Unreachable {
-        tried: if each.is_empty() { "no address is configured, set mds".into() } else { each.join("; ") },
-    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -3,7 +3,7 @@
 //! Called by the `service` modules of the processes and by the cluster client. Knows: the `.proto` files, the [`spline_types::Fault`] that
 //! a gRPC status stands for ([`fault`]), for which cluster a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`rights`],
 //! [`caller`]). [`leader`] finds the metadata server that leads, and [`relay`] does so for users without a key. [`channel`] and
-//! [`server`] are the two ends of a connection. [`hosts`] keeps policy and certificate up to date.
+//! [`server`] are the two ends of a connection, and [`stub`] gives calls their types. [`hosts`] keeps policy and certificate up to date.
 //! Must never know: the data plane, raft, which process serves a call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the chunkserver's heartbeat and the command
@@ -21,6 +21,7 @@ pub mod raw;
 pub mod relay;
 pub mod rights;
 pub mod server;
+pub mod stub;
 
 /// `spline.mds.v1`: volumes, sessions, cluster.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

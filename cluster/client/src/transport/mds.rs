@@ -321,7 +321,7 @@ impl Mds {
     }
 }
 
-fn sessions(channel: Channel) -> SessionsClient<Channel> {
+fn sessions(channel: Channel) -> SessionsClient {
     SessionsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 

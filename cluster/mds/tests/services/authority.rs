@@ -1,13 +1,13 @@
 //! The authority of a single host. Several hosts are in `tests/fault/tests/security`.
 
 use super::{LIMIT, Lab, config};
+use futures_util::TryStreamExt;
 use spline_rpc::mds::{self as pb, hosts_client::HostsClient, recovery_client::RecoveryClient};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 use tonic::Code;
-use tonic::transport::Channel;
 
-async fn hosts(lab: &Lab) -> HostsClient<Channel> {
+async fn hosts(lab: &Lab) -> HostsClient {
     HostsClient::connect(format!("http://{}", lab.mds.address())).await.expect("connects")
 }
 
@@ -37,7 +37,7 @@ async fn the_key_is_in_its_file_and_beside_a_backup_and_nowhere_else() {
     let mut client =
         RecoveryClient::connect(format!("http://{}", lab.mds.address())).await.expect("connects");
     let mut pieces = client.backup(pb::BackupRequest {}).await.expect("answers").into_inner();
-    let piece = pieces.message().await.expect("arrives").expect("a piece");
+    let piece = pieces.try_next().await.expect("arrives").expect("a piece");
     assert_eq!(piece.authority_keys, file.as_bytes());
     let segments = std::fs::read_dir(dir.path().join("raft")).expect("lists").flatten();
     let log = segments.filter_map(|entry| std::fs::read(entry.path()).ok()).collect::<Vec<_>>().concat();

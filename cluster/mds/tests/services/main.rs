@@ -27,9 +27,9 @@ const GIB: u64 = 1 << 30;
 struct Lab {
     mds: Mds,
     registry: Registry,
-    volumes: VolumesClient<Channel>,
-    sessions: SessionsClient<Channel>,
-    cluster: ClusterClient<Channel>,
+    volumes: VolumesClient,
+    sessions: SessionsClient,
+    cluster: ClusterClient,
 }
 
 fn config(dir: &Path) -> Config {

@@ -69,19 +69,19 @@ impl Lab {
         lab
     }
 
-    fn snapshots(&self) -> SnapshotsClient<Channel> {
+    fn snapshots(&self) -> SnapshotsClient {
         SnapshotsClient::new(self.channel.clone())
     }
 
-    fn volumes(&self) -> VolumesClient<Channel> {
+    fn volumes(&self) -> VolumesClient {
         VolumesClient::new(self.channel.clone())
     }
 
-    fn sessions(&self) -> SessionsClient<Channel> {
+    fn sessions(&self) -> SessionsClient {
         SessionsClient::new(self.channel.clone())
     }
 
-    fn eras(&self) -> ErasClient<Channel> {
+    fn eras(&self) -> ErasClient {
         ErasClient::new(self.channel.clone())
     }
 

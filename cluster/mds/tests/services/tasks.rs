@@ -96,11 +96,11 @@ impl Lab {
         Self::start(dir).await
     }
 
-    fn backups(&self) -> BackupsClient<Channel> {
+    fn backups(&self) -> BackupsClient {
         BackupsClient::new(self.channel.clone())
     }
 
-    fn workers(&self) -> WorkersClient<Channel> {
+    fn workers(&self) -> WorkersClient {
         WorkersClient::new(self.channel.clone())
     }
 

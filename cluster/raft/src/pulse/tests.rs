@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 
 use super::*;
@@ -22,12 +23,12 @@ impl StateMachine for Nothing {
         Checkpoint::default()
     }
 
-    async fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> io::Result<Vec<Answer>> {
-        Ok(vec![Bytes::new(); batch.len()])
+    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+        Box::pin(async move { Ok(vec![Bytes::new(); batch.len()]) })
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
-        unreachable!("nothing asks for a checkpoint")
+        Box::new(Nothing)
     }
 
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {
@@ -38,12 +39,18 @@ impl StateMachine for Nothing {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    async fn installed(&mut self, _: Checkpoint) -> io::Result<()> {
-        Ok(())
+    fn installed(&mut self, _: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 
-async fn until(what: &str, group: &Group, is_so: impl Fn(&Group) -> bool) {
+impl CheckpointJob for Nothing {
+    fn run(self: Box<Self>, _: Checkpoint) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+pub(crate) async fn until(what: &str, group: &Group, is_so: impl Fn(&Group) -> bool) {
     let wait = async {
         while !is_so(group) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -57,7 +64,7 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
     let dir = tempfile::tempdir().expect("temporary directory");
     let config = RaftConfig::new(dir.path().to_owned(), HostId(1));
     let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
-    let (raft, parts) = host.0.start_raft(GroupId(1), NodeId(1), Nothing).await.expect("starts");
+    let (raft, parts) = host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
     let group = host.0.enter(GroupId(1), NodeId(1), Arc::new(raft.clone()), parts);
     group.bootstrap(&[NodeId(1)]).await.expect("bootstraps");
     until("it leads", &group, |group| group.status().role == Role::Leader).await;

@@ -40,9 +40,9 @@ pub(crate) enum SnapshotData {
     Sink(Box<dyn SnapshotSink>),
 }
 
-pub(crate) struct Adapter<S> {
+pub(crate) struct Adapter {
     group: GroupId,
-    machine: S,
+    machine: Box<dyn StateMachine>,
     log: LogStore,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -58,15 +58,15 @@ pub(crate) struct Adapter<S> {
     _alive: oneshot::Sender<Infallible>,
 }
 
-impl<S: StateMachine> Adapter<S> {
+impl Adapter {
     pub(crate) fn new(
         group: GroupId,
-        machine: S,
+        machine: Box<dyn StateMachine>,
         log: LogStore,
         started: Arc<AtomicBool>,
         metrics: Arc<Metrics>,
         alive: oneshot::Sender<Infallible>,
-    ) -> io::Result<Adapter<S>> {
+    ) -> io::Result<Adapter> {
         let last = machine.checkpoint();
         let membership = codec::decode_membership(&last.membership)?;
         let applied = last.position.as_ref().map(log_id);
@@ -96,8 +96,8 @@ impl<S: StateMachine> Adapter<S> {
     }
 
     async fn flush(&mut self, batch: &mut Batch) -> io::Result<()> {
-        let Some((last, _)) = batch.commands.last() else { return Ok(()) };
-        self.log.wait_durable(last.index).await?;
+        let Some(last) = batch.commands.last().map(|(at, _)| at.index) else { return Ok(()) };
+        self.log.wait_durable(last).await?;
         let count = batch.commands.len();
         let replayed = batch.commands.partition_point(|(at, _)| Some(at.index) <= self.replay_until);
         self.metrics.replayed.inc_by(replayed as u64);
@@ -106,6 +106,7 @@ impl<S: StateMachine> Adapter<S> {
             return Err(io::Error::other("apply did not return one answer per command"));
         }
         self.metrics.applied.inc_by(count as u64);
+        self.log.note_applied(last);
         let mut answers = answers.into_iter();
         for (commands, responder) in batch.responders.drain(..) {
             let answers = answers.by_ref().take(commands);
@@ -186,7 +187,7 @@ impl Batch {
     }
 }
 
-impl<S: StateMachine> RaftStateMachine<TypeConfig> for Adapter<S> {
+impl RaftStateMachine<TypeConfig> for Adapter {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 

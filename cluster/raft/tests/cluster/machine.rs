@@ -77,28 +77,30 @@ impl StateMachine for Machine {
         self.last.clone()
     }
 
-    async fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> io::Result<Vec<Answer>> {
-        assert!(!self.shared.1.by_panic.load(Ordering::Relaxed), "this replica was told to panic");
-        if self.shared.1.by_error.load(Ordering::Relaxed) {
-            return Err(io::Error::other("this replica was told to fail"));
-        }
-        let mut registers = self.shared.0.lock().unwrap();
-        // The entry being applied, and the registers whose content was older than it.
-        let (mut entry, mut newer) = (None, BTreeSet::new());
-        let answer = |(at, command): (LogPosition, LogCommand)| {
-            if entry.replace(at) != Some(at) {
-                newer.clear();
+    fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+        Box::pin(async move {
+            assert!(!self.shared.1.by_panic.load(Ordering::Relaxed), "this replica was told to panic");
+            if self.shared.1.by_error.load(Ordering::Relaxed) {
+                return Err(io::Error::other("this replica was told to fail"));
             }
-            let register = command.meta.as_ref().get_u64_le();
-            let (writes, last, value) = registers.entry(register).or_default();
-            // Idempotent: a write that the checkpoint already has is not counted again.
-            if at.index > *last || newer.contains(&register) {
-                (*writes, *last, *value) = (*writes + 1, at.index, command.payload);
-                newer.insert(register);
-            }
-            Bytes::copy_from_slice(&writes.to_le_bytes())
-        };
-        Ok(batch.into_iter().map(answer).collect())
+            let mut registers = self.shared.0.lock().unwrap();
+            // The entry being applied, and the registers whose content was older than it.
+            let (mut entry, mut newer) = (None, BTreeSet::new());
+            let answer = |(at, command): (LogPosition, LogCommand)| {
+                if entry.replace(at) != Some(at) {
+                    newer.clear();
+                }
+                let register = command.meta.as_ref().get_u64_le();
+                let (writes, last, value) = registers.entry(register).or_default();
+                // Idempotent: a write that the checkpoint already has is not counted again.
+                if at.index > *last || newer.contains(&register) {
+                    (*writes, *last, *value) = (*writes + 1, at.index, command.payload);
+                    newer.insert(register);
+                }
+                Bytes::copy_from_slice(&writes.to_le_bytes())
+            };
+            Ok(batch.into_iter().map(answer).collect())
+        })
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
@@ -116,8 +118,8 @@ impl StateMachine for Machine {
         Ok(Box::new(Sink { shared: self.shared.clone(), received: Registers::new() }))
     }
 
-    async fn installed(&mut self, checkpoint: Checkpoint) -> io::Result<()> {
-        write(&self.path, &checkpoint, &self.shared.0.lock().unwrap())
+    fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { write(&self.path, &checkpoint, &self.shared.0.lock().unwrap()) })
     }
 }
 

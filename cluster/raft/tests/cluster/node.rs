@@ -56,8 +56,8 @@ impl Node {
             let host = RaftHost::open(config, &mut metrics).await.unwrap();
             let machine = Machine::open(&dir.join("state"));
             let shared = machine.shared.clone();
-            let group = host.start_group(GROUP, id, machine).await.unwrap();
-            let listen = address.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
+            let group = host.start_group(GROUP, id, Box::new(machine)).await.unwrap();
+            let listen = address.unwrap_or_else(|| spline_harness::ports::free(1).unwrap()[0]);
             let listener = TcpListener::bind(listen).await.unwrap();
             let address = listener.local_addr().unwrap();
             tokio::spawn(serve(listener, host.clone()));

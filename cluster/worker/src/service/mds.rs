@@ -11,7 +11,7 @@ use spline_types::{Level, VolumeId};
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
-use tonic::{Code, Request, Response, Status, transport::Channel};
+use tonic::{Code, Request, Response, Status};
 
 /// Pause after a call has failed: less than an election takes.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
@@ -74,7 +74,7 @@ impl Mds {
     async fn ask<M: Clone, T, F>(
         &self,
         message: M,
-        send: impl Fn(WorkersClient<Channel>, Request<M>) -> F,
+        send: impl Fn(WorkersClient, Request<M>) -> F,
     ) -> Result<T, Failure>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -52,13 +52,13 @@ async fn replies_find_their_calls_in_any_order() {
 
 #[tokio::test]
 async fn nobody_there_is_not_sent_and_one_that_comes_is_found() {
-    let (gone, addr) = listener().await;
-    drop(gone);
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    let addr = socket.bind(([127, 0, 0, 1], 0).into()).and_then(|()| socket.local_addr()).expect("binds");
     let caller = Caller::new(addr, Greeting::default());
     assert!(matches!(ask(&caller, "a").await, Err(CallError::NotSent(_))));
     // Within the pause the answer comes without a connect.
     assert!(matches!(ask(&caller, "a").await, Err(CallError::NotSent(_))));
-    let listener = TcpListener::bind(addr).await.expect("binds again");
+    let listener = socket.listen(1).expect("listens");
     let server = tokio::spawn(async move {
         let (sender, mut receiver) = accepted(&listener).await;
         let request = receiver.next().await.expect("fine").expect("a frame");

@@ -87,7 +87,7 @@ impl ClusterClient {
     }
 }
 
-fn eras(channel: Channel) -> ErasClient<Channel> {
+fn eras(channel: Channel) -> ErasClient {
     ErasClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 

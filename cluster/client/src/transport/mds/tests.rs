@@ -11,9 +11,11 @@ fn mds(addresses: &[&str]) -> Mds {
 
 #[tokio::test]
 async fn when_nobody_answers_each_address_is_named() {
-    // Bound and dropped, so that nobody listens there.
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("binds");
-    let (first, second) = (free().to_string(), free().to_string());
+    // They keep their ports, and never listen.
+    let sockets = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().expect("a socket"));
+    let [first, second] = sockets.each_ref().map(|socket| {
+        socket.bind(([127, 0, 0, 1], 0).into()).and_then(|()| socket.local_addr()).expect("binds").to_string()
+    });
     let error = mds(&[&first, &second, "no address"]).routes(&[]).await.expect_err("nobody there");
     let text = error.to_string();
     assert!(text.contains(&first) && text.contains(&second) && text.contains("write host:port"), "{text}");

@@ -103,6 +103,12 @@ fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> R
     let load = Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
     load.wait_for_progress(SOME).with_context(|| gateway.log_tail())?;
 
+    // The gateway may have called the chunkserver before that had loaded its certificate.
+    let refusals = |port| {
+        storage.within(|| metrics::sum(([127, 0, 0, 1], port).into(), "spline_connections_refused_total"))
+    };
+    let at_start = [(&mds, 9000, refusals(9000)?), (&chunkserver, 9001, refusals(9001)?)];
+
     let mut held = Vec::new();
     for (server, address) in [(&mds, MDS), (&chunkserver, CHUNKSERVER)] {
         held.push(stranger.within(|| flood(server, address.parse()?))?);
@@ -110,10 +116,9 @@ fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> R
         guests.within(|| gateway.restart())?;
         load.wait_for_progress(SOME).with_context(|| gateway.log_tail())?;
     }
-    for (server, port) in [(&mds, 9000), (&chunkserver, 9001)] {
+    for (server, port, before) in at_start {
         let refused = wait_until("all to be refused", RECOVERY_LIMIT, || {
-            let refused = storage
-                .within(|| metrics::sum(([127, 0, 0, 1], port).into(), "spline_connections_refused_total"))?;
+            let refused = refusals(port)? - before;
             ensure!(refused >= CONNECTIONS as f64, "{} has refused {refused}", server.name());
             Ok(Some(refused))
         })?;

@@ -3,6 +3,7 @@
 use super::site::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain};
 use super::{Needs, OF_MDS, RIGHTS, refusal};
 use anyhow::Context;
+use futures_util::TryStreamExt;
 use spline_harness::wait_until;
 use spline_rpc::caller::name_user;
 use spline_rpc::cluster_id::ClusterId;
@@ -100,7 +101,7 @@ fn a_gateway_checks_and_names_the_user() -> anyhow::Result<()> {
             let mut client = RecoveryClient::new(plain(&gateway.socket).await?);
             let mut pieces = client.backup(pb::BackupRequest::default()).await?.into_inner();
             let (mut bytes, mut total) = (0, None);
-            while let Some(piece) = pieces.message().await? {
+            while let Some(piece) = pieces.try_next().await? {
                 bytes += piece.data.len() as u64;
                 total.get_or_insert(piece.total_bytes);
             }

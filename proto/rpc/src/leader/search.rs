@@ -1,0 +1,123 @@
+//! One call's search for the leader: which servers it has tried, and what they have said.
+
+use super::{Call, Failure, Leader, Repeat, SERVERS, is_not_leader, is_passing, lock};
+use crate::caller::name_user;
+use crate::cluster_id::ClusterId;
+use crate::fault::cause_of;
+use futures_util::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+/// Pause between two rounds of all servers during an election, which takes ten times as long.
+const PAUSE: Duration = Duration::from_millis(25);
+
+pub(super) struct Search<'a> {
+    leader: &'a Leader,
+    call: Call<'a>,
+    begun: Instant,
+    round: Round,
+}
+
+/// One try at each server.
+#[derive(Default)]
+struct Round {
+    /// Each address, and what happened there.
+    tried: BTreeMap<String, String>,
+    /// The last answer of another cluster.
+    stranger: Option<Failure>,
+    has_followers: bool,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(leader: &'a Leader, call: Call<'a>) -> Self {
+        Self { leader, call, begun: Instant::now(), round: Round::default() }
+    }
+
+    /// The next server to try, a connection to it, and the request without its message. Waits during an election.
+    pub(super) fn next(&mut self) -> BoxFuture<'_, Result<(String, Channel, Request<()>), Failure>> {
+        Box::pin(async move {
+            loop {
+                while let Some(address) = self.leader.next(&self.round.tried) {
+                    match self.leader.reach(&address, self.call.repeat).await {
+                        Ok(channel) => return Ok((address, channel, self.request())),
+                        Err(why) => {
+                            self.leader.missed(&address);
+                            self.round.tried.insert(address, why);
+                        }
+                    }
+                }
+
+                let Round { tried, stranger, has_followers } = std::mem::take(&mut self.round);
+                if !has_followers || self.begun.elapsed() >= self.leader.election_limit {
+                    return Err(stranger.filter(|_| !has_followers).unwrap_or_else(|| unreachable(&tried)));
+                }
+                // Without a majority there is no leader for long, so the pauses grow.
+                tokio::time::sleep(PAUSE.max(self.begun.elapsed() / 10)).await;
+            }
+        })
+    }
+
+    /// Notes a server's success. False if it does not count, because the server is of another cluster.
+    pub(super) fn accept(&mut self, address: &str, metadata: &MetadataMap) -> bool {
+        let counts = self.note(address, metadata, true);
+        if counts {
+            lock(&self.leader.book).prefer(address);
+        }
+        counts
+    }
+
+    /// Notes a server's error. Fails if the search ends with it.
+    pub(super) fn refused(&mut self, address: String, status: Status) -> Result<(), Failure> {
+        if !self.note(&address, status.metadata(), false) {
+            return Ok(());
+        }
+        let is_follower = is_not_leader(&status);
+        if !is_follower && (self.call.repeat == Repeat::Never || !is_passing(&status)) {
+            return Err(Failure::Refused { address, status });
+        }
+
+        self.round.has_followers |= is_follower;
+        if ClusterId::named_in(status.metadata()).is_none() {
+            self.leader.missed(&address);
+        }
+        self.round.tried.insert(address, cause_of(&status));
+        Ok(())
+    }
+
+    /// Learns the servers that an answer lists. False if it is from another cluster.
+    fn note(&mut self, address: &str, metadata: &MetadataMap, is_success: bool) -> bool {
+        if let Some(Err(other)) =
+            self.call.cluster.map(|own| own.check(ClusterId::named_in(metadata).as_ref()))
+        {
+            self.round.tried.insert(address.to_owned(), other.to_string());
+            self.round.stranger = Some(Failure::OtherCluster { address: address.to_owned(), other });
+            return false;
+        }
+        if let Some(listed) = metadata.get(SERVERS).and_then(|value| value.to_str().ok()) {
+            lock(&self.leader.book).learn(listed, is_success);
+        }
+        true
+    }
+
+    fn request(&self) -> Request<()> {
+        let mut request = Request::new(());
+        request.set_timeout(self.leader.limit);
+        if let Some(cluster) = self.call.cluster {
+            cluster.attach(request.metadata_mut());
+        }
+        if let Some(user) = &self.leader.user {
+            name_user(request.metadata_mut(), user);
+        }
+        request
+    }
+}
+
+fn unreachable(tried: &BTreeMap<String, String>) -> Failure {
+    let each: Vec<String> = tried.iter().map(|(address, why)| format!("{address}: {why}")).collect();
+    Failure::Unreachable {
+        tried: if each.is_empty() { "no address is configured, set mds".into() } else { each.join("; ") },
+    }
+}
