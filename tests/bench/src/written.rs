@@ -33,7 +33,7 @@ mod tests {
     #[test]
     fn a_write_is_counted() {
         let before = super::to_disks().expect("reads");
-        let file = tempfile::NamedTempFile::new_in(env!("CARGO_MANIFEST_DIR")).expect("makes");
+        let file = tempfile::NamedTempFile::new().expect("makes");
         std::fs::write(file.path(), vec![7; 1 << 20]).expect("writes");
         assert!(super::to_disks().expect("reads") >= before);
         assert!(super::sum("no list").is_err());

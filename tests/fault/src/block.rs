@@ -14,7 +14,7 @@ pub fn fill(block: u64, version: u64) -> Vec<u8> {
     out.extend(version.to_le_bytes());
     let mut word = 0u64;
     while out.len() < BYTES {
-        out.extend(mix(block, version, word).to_le_bytes());
+        out.extend_from_slice(&mix(block, version, word).to_le_bytes());
         word += 1;
     }
     out
@@ -30,12 +30,11 @@ pub fn read(block: u64, bytes: &[u8]) -> Result<u64, String> {
         None => return Err(format!("block is too short: bytes={}", bytes.len())),
     };
     let wanted = fill(block, version);
-    match bytes.iter().zip(&wanted).position(|(found, wanted)| found != wanted) {
-        None if bytes.len() == BYTES => Ok(version),
-        place => Err(format!(
-            "block holds what no write made: block={block} version={version} differs_at={place:?}"
-        )),
+    if bytes == wanted {
+        return Ok(version);
     }
+    let place = bytes.iter().zip(&wanted).position(|(found, wanted)| found != wanted);
+    Err(format!("block holds what no write made: block={block} version={version} differs_at={place:?}"))
 }
 
 fn mix(block: u64, version: u64, word: u64) -> u64 {

@@ -543,7 +543,17 @@ fn gateway(
     let text = format!(
         "id = {name:?}\nlink_socket = {socket:?}\nadmin_listen = \"{admin}\"\nadmin_socket = {people:?}\nmds = [\"{mds}\"]\n{more}"
     );
-    configured(root, name, "spline-gateway", &text)
+    configured_gateway(root, name, &text)
+}
+
+/// As [`configured`], for a gateway. Its metrics get a free port unless `config` names one, because they have a default port.
+pub(crate) fn configured_gateway(root: &Path, name: &str, config: &str) -> anyhow::Result<Process> {
+    let metrics = if config.contains("metrics_listen") {
+        String::new()
+    } else {
+        format!("metrics_listen = \"{}\"\n", ports::free(1)?[0])
+    };
+    configured(root, name, "spline-gateway", &(metrics + config))
 }
 
 fn made(path: PathBuf) -> anyhow::Result<PathBuf> {

@@ -2,7 +2,7 @@
 //!
 //! Called by tests and benchmarks of migration. Must never know: which engine a volume has.
 
-use crate::cluster::{START_LIMIT, configured};
+use crate::cluster::{START_LIMIT, configured_gateway};
 use crate::vhost::Shown;
 use crate::{Cluster, Export, Process, VhostExport, binaries, ports, tool, wait_until};
 use anyhow::Context;
@@ -37,7 +37,7 @@ impl Host {
         let text = format!(
             "id = {name:?}\nlink_socket = {socket:?}\nadmin_listen = \"{admin}\"\nadmin_socket = {people:?}\n{config}"
         );
-        let gateway = configured(&dir, &format!("gateway-{name}"), "spline-gateway", &text)?;
+        let gateway = configured_gateway(&dir, &format!("gateway-{name}"), &text)?;
         let mut host = Self { gateway, admin, socket, dir };
         host.restart()?;
         Ok(host)

@@ -1,7 +1,7 @@
 //! A gateway for a test: one that serves local files or images of Ceph, or one with a whole cluster.
 
 use crate::ceph::Ceph;
-use crate::cluster::{Cluster, START_LIMIT, Shape, configured};
+use crate::cluster::{Cluster, START_LIMIT, Shape, configured_gateway};
 use crate::export::Export;
 use crate::process::Process;
 use crate::vhost::{Shown, VhostExport};
@@ -74,7 +74,7 @@ impl Rig {
             "link_socket = {socket:?}\nadmin_listen = \"{admin}\"\nadmin_socket = {people:?}\nmds = []\nfile_roots = [{:?}]\n{more}",
             root.unwrap_or(dir.path()).canonicalize()?
         );
-        let mut gateway = configured(dir.path(), "gateway", "spline-gateway", &text)?;
+        let mut gateway = configured_gateway(dir.path(), "gateway", &text)?;
         gateway.start()?;
         wait_until("the gateway to listen", START_LIMIT, || {
             gateway.assert_running()?;

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 /// Interval at which a condition is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A look that starts a process takes longer. The pause grows with it, up to this, so that waiting tests leave the processors to others.
+const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 /// Waits until `condition` returns a value.
 ///
@@ -37,8 +39,8 @@ fn wait<T>(
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + limit;
     loop {
-        let outcome = condition();
-        match outcome {
+        let begun = Instant::now();
+        match condition() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) if Instant::now() > deadline => {
                 anyhow::bail!("waited in vain: for={what} limit={limit:?}")
@@ -46,7 +48,7 @@ fn wait<T>(
             Err(error) if Instant::now() > deadline => {
                 return Err(error.context(format!("waited in vain: for={what} limit={limit:?}")));
             }
-            _ => std::thread::sleep(pause),
+            _ => std::thread::sleep(pause.max(PAUSE_MAX.min(3 * begun.elapsed()))),
         }
     }
 }

@@ -203,9 +203,15 @@ fn flags_of_an_export_do_not_go_with_a_file_of_several() -> anyhow::Result<()> {
     };
     let said = run(&["--volume", "c"]).fails()?;
     ensure!(said.contains("flags for an export"), "{said}");
-    let printed = run(&["--print-config", "--user", "nobody", "--no-confine"]).run()?;
+    // Only root may name another user.
+    let own = Tool::new("id").args(["-un"]).run()?;
+    let user = if own == "root\n" { "nobody" } else { own.trim() };
+    let printed = run(&["--print-config", "--user", user, "--no-confine"]).run()?;
     ensure!(printed.matches("[[export]]").count() == 2, "{printed}");
-    ensure!(printed.contains("user = \"nobody\"") && printed.contains("confine = false"), "{printed}");
+    ensure!(
+        printed.contains(&format!("user = {user:?}")) && printed.contains("confine = false"),
+        "{printed}"
+    );
     let alone = Tool::new(nebd.to_str().unwrap_or_default());
     let alone = alone
         .args(["--print-config", "--volume", "c", "--vhost-socket", "/v", "--vhost-queues", "2"])
