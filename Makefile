@@ -32,13 +32,13 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 # Programs that `make test` uses, each with its Debian package.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
-	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl
+	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client
 # Those that `make test-system`, `make soak` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs systemd-nspawn:systemd-container ip:iproute2 \
-	nbd-client:nbd-client nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl
+	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl
 # Where cargo-nextest is installed if it is missing.
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
-export PATH := $(PATH):$(TOOLS_DIR)/bin
+export PATH := $(PATH):$(TOOLS_DIR)/bin:/usr/sbin:/sbin
 
 DESTDIR ?=
 PREFIX ?= /usr
@@ -55,6 +55,12 @@ UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline
 CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $(TARGET)/debian
+
+# Moves the debug information of each binary to NAME.debug. Follows each release build, because cargo puts the whole binaries back.
+SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
+		$(OBJCOPY) --only-keep-debug --compress-debug-sections $$name $$name.debug && \
+		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
+	done
 
 .PHONY: demo check quick test test-system test-programs bench soak released upgrade broken fuzz fuzz-tools fmt \
 	toolchain root nextest tools system-tools build paths install install-debug uninstall deb
@@ -96,6 +102,7 @@ soak: root system-tools nextest upgrade
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
 	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
 	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::)'
+	$(SEPARATE_DEBUG)
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
 released: toolchain
@@ -109,6 +116,7 @@ released: toolchain
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
 upgrade: released
 	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --bin spline-upgrade
+	$(SEPARATE_DEBUG)
 	"$(TARGET)/release/spline-upgrade" "$(RELEASED_DIR)"
 
 # Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks.
@@ -117,15 +125,12 @@ broken: root toolchain system-tools
 
 bench: toolchain system-tools
 	$(CARGO) build --release --workspace --bins --locked
+	$(SEPARATE_DEBUG)
 	"$(TARGET)/release/spline-bench" $(BENCH)
 
-# Moves the debug information of each binary to NAME.debug. cargo puts the whole binary back first, so this can be repeated.
 build: toolchain
 	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %)
-	@cd "$(TARGET)/release" && for name in $(BINARIES); do \
-		$(OBJCOPY) --only-keep-debug --compress-debug-sections $$name $$name.debug && \
-			$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
-	done
+	$(SEPARATE_DEBUG)
 
 # Most shells do not expand ~ in NAME=~/path. Without this check, make would create a directory named ~.
 paths:
@@ -193,7 +198,7 @@ fuzz-tools:
 	@$(CARGO) +$(FUZZ_TOOLCHAIN) --version >/dev/null 2>&1 || rustup toolchain install $(FUZZ_TOOLCHAIN) --profile minimal || \
 		{ echo "fuzzing needs a nightly compiler: rustup toolchain install $(FUZZ_TOOLCHAIN)"; exit 1; }
 	@$(CARGO) fuzz --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-fuzz || \
-		{ echo "fuzzing needs cargo-fuzz: toolchain install --locked cargo-fuzz"; exit 1; }
+		{ echo "fuzzing needs cargo-fuzz: cargo install --locked cargo-fuzz"; exit 1; }
 
 fmt:
 	$(CARGO) fmt --all
@@ -225,7 +230,7 @@ nextest: toolchain
 # packages from other sources that conflict with the new ones.
 system-tools: TOOLS += $(SYSTEM_TOOLS)
 tools system-tools:
-	@PATH=$$PATH:/usr/sbin:/sbin; for round in 1 2 3; do \
+	@for round in 1 2 3; do \
 		hash -r; missing=""; \
 		for tool in $(TOOLS); do command -v $${tool%%:*} >/dev/null || missing="$$missing $${tool##*:}"; done; \
 		missing=$$(echo $$missing | tr ' ' '\n' | sort -u | tr '\n' ' '); \

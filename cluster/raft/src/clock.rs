@@ -46,37 +46,9 @@ impl Add<Duration> for Moment {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
-    /// Set in the child process, whose clock is a day ahead.
-    const IN_THE_FUTURE: &str = "SPLINE_TEST_IN_THE_FUTURE";
-
-    /// After a suspension of a day, CLOCK_BOOTTIME is a day ahead of CLOCK_MONOTONIC. A time namespace can
-    /// imitate that.
-    #[test]
-    fn a_suspension_counts() {
-        if std::env::var_os(IN_THE_FUTURE).is_some() {
-            println!("moment={}", Moment::now().0.as_secs());
-            return;
-        }
-        let before = Moment::now();
-        let mut unshare = Command::new("unshare");
-        if !rustix::process::geteuid().is_root() {
-            unshare.args(["--user", "--map-root-user"]);
-        }
-        let me = std::env::current_exe().expect("this program");
-        unshare.args(["--time", "--boottime", &DAY.as_secs().to_string()]).arg(me);
-        unshare.args(["--exact", "--nocapture", "clock::tests::a_suspension_counts"]);
-        let output = unshare.env(IN_THE_FUTURE, "1").output().expect("unshare of util-linux 2.36 or newer");
-        let text = String::from_utf8_lossy(&output.stdout);
-        let moment = text.split("moment=").nth(1).and_then(|rest| rest.lines().next());
-        let moment = moment.unwrap_or_else(|| panic!("it has said its time: {output:?}"));
-        let moment = Duration::from_secs(moment.trim().parse().expect("a number"));
-        assert!(moment + Duration::from_secs(1) > before.0 + DAY, "{moment:?} after {before:?}");
-    }
 
     #[test]
     fn moments_are_ordered_and_differences_never_negative() {
@@ -84,5 +56,36 @@ mod tests {
         assert_eq!((later.since(first), first.since(later)), (Duration::from_secs(2), Duration::ZERO));
         assert_eq!((first + Duration::from_secs(2), later.before(DAY)), (later, Moment(Duration::ZERO)));
         assert!(Moment::now() <= Moment::now() && (Moment::now() + DAY).elapsed().is_zero());
+    }
+
+    mod system {
+        use std::process::Command;
+
+        use super::*;
+
+        /// Set in the child process, whose clock is a day ahead.
+        const IN_THE_FUTURE: &str = "SPLINE_TEST_IN_THE_FUTURE";
+
+        /// After a suspension of a day, CLOCK_BOOTTIME is a day ahead of CLOCK_MONOTONIC. A time namespace can
+        /// imitate that.
+        #[test]
+        fn a_suspension_counts() {
+            if std::env::var_os(IN_THE_FUTURE).is_some() {
+                println!("moment={}", Moment::now().0.as_secs());
+                return;
+            }
+            let before = Moment::now();
+            let mut unshare = Command::new("unshare");
+            let me = std::env::current_exe().expect("this program");
+            unshare.args(["--time", "--boottime", &DAY.as_secs().to_string()]).arg(me);
+            unshare.args(["--exact", "--nocapture", "clock::tests::system::a_suspension_counts"]);
+            let output =
+                unshare.env(IN_THE_FUTURE, "1").output().expect("unshare of util-linux 2.36 or newer");
+            let text = String::from_utf8_lossy(&output.stdout);
+            let moment = text.split("moment=").nth(1).and_then(|rest| rest.lines().next());
+            let moment = moment.unwrap_or_else(|| panic!("it has said its time: {output:?}"));
+            let moment = Duration::from_secs(moment.trim().parse().expect("a number"));
+            assert!(moment + Duration::from_secs(1) > before.0 + DAY, "{moment:?} after {before:?}");
+        }
     }
 }

@@ -285,10 +285,8 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 }
 
 fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
-    let Some(build) = std::env::var_os("SPLINE_RELEASED_DIR") else {
-        println!("SKIPPED: SPLINE_RELEASED_DIR does not name the binaries of the last release");
-        return Ok(());
-    };
+    let build = std::env::var_os("SPLINE_RELEASED_DIR")
+        .context("set SPLINE_RELEASED_DIR to the binaries of the last release, see make released")?;
     let mut source = host(rig, "released-a", "")?;
     source.gateway.install(build.as_ref());
     source.restart()?;
