@@ -198,9 +198,10 @@ impl Leader {
         // This is compiled again for each kind of call, so all that can be is in `Search`.
         let mut search = Search::new(self, call);
         loop {
-            let (address, channel, request) = search.next().await?;
+            let (address, channel) = search.next().await?;
+            let request = search.request().map(|()| message.clone());
             // The deadline in the request has no effect on a server that does not respond at all.
-            let sent = tokio::time::timeout(self.limit, send(channel, request.map(|()| message.clone())));
+            let sent = tokio::time::timeout(self.limit, send(channel, request));
             match sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
                 Ok(response) if search.accept(&address, response.metadata()) => {
                     let cluster = ClusterId::named_in(response.metadata());

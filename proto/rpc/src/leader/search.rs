@@ -36,13 +36,13 @@ impl<'a> Search<'a> {
         Self { leader, call, begun: Instant::now(), round: Round::default() }
     }
 
-    /// The next server to try, a connection to it, and the request without its message. Waits during an election.
-    pub(super) fn next(&mut self) -> BoxFuture<'_, Result<(String, Channel, Request<()>), Failure>> {
+    /// The next server to try, and a connection to it. Waits during an election.
+    pub(super) fn next(&mut self) -> BoxFuture<'_, Result<(String, Channel), Failure>> {
         Box::pin(async move {
             loop {
                 while let Some(address) = self.leader.next(&self.round.tried) {
                     match self.leader.reach(&address, self.call.repeat).await {
-                        Ok(channel) => return Ok((address, channel, self.request())),
+                        Ok(channel) => return Ok((address, channel)),
                         Err(why) => {
                             self.leader.missed(&address);
                             self.round.tried.insert(address, why);
@@ -102,7 +102,8 @@ impl<'a> Search<'a> {
         true
     }
 
-    fn request(&self) -> Request<()> {
+    /// The request, without its message.
+    pub(super) fn request(&self) -> Request<()> {
         let mut request = Request::new(());
         request.set_timeout(self.leader.limit);
         if let Some(cluster) = self.call.cluster {

@@ -114,13 +114,13 @@ fn stays(cluster: &mut Cluster, client: &mut Connection, version: u64) -> anyhow
     show(client, version)
 }
 
-/// Another process of the same gateway, with its own administration address.
+/// Another process of the same gateway, with its own administration address and no metrics.
 fn process_again(cluster: &Cluster) -> anyhow::Result<Process> {
     let text = std::fs::read_to_string(cluster.dir().join("gateway.toml"))?;
     let (old, new) = (cluster.gateway_admin().to_string(), ports::free(1)?[0].to_string());
     let config = cluster.dir().join("gateway-again.toml");
     std::fs::write(&config, text.replace(&old, &new))?;
-    let arguments = vec!["--config".into(), config.into()];
+    let arguments = vec!["--config".into(), config.into(), "--metrics-listen=".into()];
     Ok(Process::new("gateway-again", binaries::find("spline-gateway")?, arguments, cluster.dir()))
 }
 
@@ -273,7 +273,7 @@ fn of_a_file() -> anyhow::Result<()> {
     let text =
         text.replace(&old, &new).replace(&format!("{:?}", rig.gateway_socket()), &format!("{socket:?}"));
     std::fs::write(dir.join("gateway.toml"), text)?;
-    let arguments = vec!["--config".into(), dir.join("gateway.toml").into()];
+    let arguments = vec!["--config".into(), dir.join("gateway.toml").into(), "--metrics-listen=".into()];
     let mut other = Process::new("gateway-other", binaries::find("spline-gateway")?, arguments, &dir);
     other.start()?;
     wait_until("the other gateway to serve", RECOVERY_LIMIT, || {
