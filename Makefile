@@ -221,7 +221,7 @@ toolchain:
 root:
 	@[ "$$(id -u)" = 0 ] || { echo "these tests mount file systems and make namespaces: run make as root, with cargo on its PATH"; exit 1; }
 
-# Unoptimised, it is built in a third of the time.
+# Unoptimised, because that builds faster and it only starts other programs.
 nextest: toolchain
 	@command -v cargo-nextest >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
 		$(CARGO) install --locked --debug --no-default-features --root "$(TOOLS_DIR)" cargo-nextest --version 0.9.143
