@@ -22,7 +22,7 @@ ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
 CUTS ?= 10000
 # For make upgrade: the last released commit, and the directory of its binaries.
-RELEASED ?= 3d88c48
+RELEASED ?= d05b7a7
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
@@ -46,8 +46,6 @@ DEBUG_DIR = /usr/lib/debug$(PREFIX)/bin
 # The binaries to install.
 BIN_DIR ?= $(TARGET)/release
 BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds
-# Those that the last released commit has.
-RELEASED_BINARIES = $(filter-out spline-worker spline-nbds,$(BINARIES))
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
 	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
@@ -107,11 +105,11 @@ soak: root system-tools nextest upgrade
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
 released: toolchain
 	@set -e; dir="$(RELEASED_DIR)"; missing=""; \
-	for name in $(RELEASED_BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
+	for name in $(BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
 	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
 	mkdir -p "$$dir/source"; git archive "$(RELEASED)" | tar -x -C "$$dir/source"; \
-	$(CARGO) build --release --workspace --locked $(RELEASED_BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
-	for name in $(RELEASED_BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
+	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
+	for name in $(BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
 
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
 upgrade: released

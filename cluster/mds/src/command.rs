@@ -14,6 +14,8 @@ use spline_types::{
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
+    // Hosts may have the role of a worker. Stores and schedules have more settings.
+    (7, Level::WORKERS),
     // Snapshots, clones, tasks, backups and schedules.
     (6, Level::SNAPSHOTS),
     // Metadata servers form a group with common settings. Replicas move for several reasons. Metadata is recovered from chunkservers.

@@ -20,6 +20,8 @@ use std::path::Path;
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed rows are written in the format of the
 /// cluster's level.
 const FORMATS: Versions = Versions::new(&[
+    // Hosts may have the role of a worker. The rows of stores and schedules have more settings.
+    (7, Level::WORKERS),
     // There are tables for snapshots and tasks. The row of a volume has its lineage, and may be that of a deleted one.
     (6, Level::SNAPSHOTS),
     // The counters contain the metadata servers and their settings. The row of a segment has only the copysets that take turns.

@@ -22,8 +22,10 @@ impl Level {
     pub const MANAGED: Self = Self(2);
     /// Volumes have eras: there may be snapshots, clones and backups.
     pub const SNAPSHOTS: Self = Self(3);
+    /// Workers have a role of their own, and stores and schedules have more settings.
+    pub const WORKERS: Self = Self(4);
     /// This build's own.
-    const OWN: Self = Self::SNAPSHOTS;
+    const OWN: Self = Self::WORKERS;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {
@@ -189,7 +191,7 @@ mod tests {
             assert_eq!(known.is_known(), Ok(()));
         }
         let refused = Level::new(9).is_known().expect_err("newer");
-        assert!(refused.ends_with("level=9 known=0-3") && refused.contains("install"), "{refused}");
+        assert!(refused.ends_with("level=9 known=0-4") && refused.contains("install"), "{refused}");
         assert_eq!(Level::NAMED.is_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.is_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");

@@ -27,6 +27,8 @@ pub enum Version {
     V3 = 3,
     /// Chunk requests have eras.
     V4 = 4,
+    /// The frames of version 4.
+    V5 = 5,
 }
 
 /// The version that belongs to a level.
@@ -74,16 +76,16 @@ mod tests {
 
     #[test]
     fn golden_preface() {
-        assert_eq!(preface(), *b"SPLW\x01\x00\x04\x00");
+        assert_eq!(preface(), *b"SPLW\x01\x00\x05\x00");
     }
 
     #[test]
     fn the_highest_common_version_wins_and_none_is_refused() {
-        let newest = Version::V4 as u16;
+        let newest = Version::V5 as u16;
         assert_eq!(choose(preface()).expect("own"), newest);
         assert_eq!(choose(preface_of(1, 900)).expect("newer peer"), newest);
-        assert_eq!(level_of(newest), Level::SNAPSHOTS);
-        assert_eq!(choose(preface_of(1, 3)).expect("previous build"), 3);
+        assert_eq!(level_of(newest), Level::WORKERS);
+        assert_eq!(choose(preface_of(1, 4)).expect("previous build"), 4);
         assert_eq!(choose(preface_of(1, 1)).expect("older peer"), 1);
         let text = choose(preface_of(7, 9)).expect_err("too new").to_string();
         assert!(text.contains("7 to 9"), "{text}");

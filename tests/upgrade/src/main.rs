@@ -14,7 +14,7 @@ use spline_harness::{Cluster, Process, Shape, Tool, binaries};
 use std::path::{Path, PathBuf};
 
 /// The newest level that the released build knows.
-const RELEASED_LEVEL: u64 = 2;
+const RELEASED_LEVEL: u64 = 3;
 /// So little log that new replicas need a snapshot.
 const CONFIG: &str = "checkpoint_log = \"256K\"\n";
 /// After so many answers, the logs have lost their beginnings.

@@ -77,8 +77,8 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
 
 fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     let clients = Clients::start(cluster, 1)?;
-    is_raised(cluster, (0, 3))?;
-    is_raised(cluster, (3, 3)).context("this build knows no further level")?;
+    is_raised(cluster, (0, 4))?;
+    is_raised(cluster, (4, 4)).context("this build knows no further level")?;
 
     // The older build can still read everything that the next one has written.
     for is_next in [true, false] {
@@ -99,13 +99,13 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.wait_for_metadata_group()?;
     is_refused(cluster, &UPGRADE, "metadata server")?;
     restart(cluster.metadata_server(follower), true)?;
-    is_raised(cluster, (3, 4))?;
+    is_raised(cluster, (4, 5))?;
     cluster.wait_until_told()?;
     clients.go_on()?;
     cluster.wait_for_metadata_group()?;
 
     is_too_old(&mut cluster.mds, "start the newer binary")?;
-    is_too_old(&mut cluster.chunkservers[0], "level=4 known=0-3")?;
+    is_too_old(&mut cluster.chunkservers[0], "level=5 known=0-4")?;
     wait_until_healthy(cluster)?;
     // It has made checkpoints when it stopped.
     let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;
