@@ -8,9 +8,18 @@ pub enum Error {
     /// The store does not answer, or not usefully. Requests were repeated already.
     #[error("{0}")]
     Unavailable(String),
-    /// Somebody must change keys, rights, space or the build first.
+    /// Somebody must change keys, rights or the build first.
     #[error("{0}")]
     Refused(String),
+    /// The store has no room for a write.
+    #[error("{0}")]
+    Full(String),
+    /// The store, or the keys for it, allow no writes or no removals.
+    #[error("{0}")]
+    ReadOnly(String),
+    /// An object is in an archive class. Somebody must have the store fetch it first.
+    #[error("{0}")]
+    Archived(String),
     /// An argument makes no sense.
     #[error("{0}")]
     Invalid(String),
