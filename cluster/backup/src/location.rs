@@ -2,12 +2,15 @@
 
 use crate::key::check_name;
 use crate::{Error, Result};
+use reqwest::Url;
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 /// Stores without regions expect this one in signatures.
 const REGION_DEFAULT: &str = "us-east-1";
+/// Longest prefix. A key may have 1024 bytes, and the rest of it needs less than 300.
+const PREFIX_BYTES_MAX: usize = 700;
 
 /// Where a store is.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,16 +53,27 @@ impl Location {
         let endpoint = endpoint.trim_end_matches('/');
         if !is_endpoint(endpoint) {
             return Err(Error::Invalid(format!(
-                "not an endpoint, use https://HOST[:PORT] or http://HOST[:PORT]: value={endpoint:?}"
+                "not an endpoint, use https://HOST[:PORT][/PATH] or the same with http://: value={endpoint:?}"
             )));
         }
         let region = region.unwrap_or(REGION_DEFAULT);
         check_name("a region", region)?;
         let mut parts = path.trim_end_matches('/').split('/');
-        parts.clone().try_for_each(|part| check_name("a bucket or a part of a prefix", part))?;
-        let name = parts.next().unwrap_or_default().into();
-        let prefix = parts.flat_map(|part| [part, "/"]).collect();
-        Ok(Self(Place::S3(Bucket { endpoint: endpoint.into(), region: region.into(), name, prefix })))
+        let name = parts.next().unwrap_or_default();
+        check_name("a bucket", name)?;
+        let prefix: String = parts.clone().flat_map(|part| [part, "/"]).collect();
+        if prefix.len() > PREFIX_BYTES_MAX || !parts.all(is_part_of_prefix) {
+            return Err(invalid(&format!(
+                "not a prefix, use at most {PREFIX_BYTES_MAX} bytes without ? # % and \\, and no part that is empty, is . or .., \
+                 or has a space at its start or end"
+            )));
+        }
+        Ok(Self(Place::S3(Bucket {
+            endpoint: endpoint.into(),
+            region: region.into(),
+            name: name.into(),
+            prefix,
+        })))
     }
 
     /// Whether the store can only be opened with [`Keys`].
@@ -68,9 +82,36 @@ impl Location {
     }
 }
 
-/// Strict, because `object_store` panics when it signs a request whose URL is not valid.
+impl Bucket {
+    /// Its URL. With `in_host` its name leads the host's, where the endpoint may have it already; `None` if that makes no host name.
+    pub(crate) fn url(&self, in_host: bool) -> Option<Url> {
+        let Self { endpoint, name, .. } = self;
+        let (scheme, rest) = endpoint.split_once("://")?;
+        let url = match in_host {
+            false => format!("{endpoint}/{name}"),
+            true if rest.starts_with(&format!("{name}.")) => endpoint.clone(),
+            true => format!("{scheme}://{name}.{rest}"),
+        };
+        Url::parse(&url).ok().filter(|url| !in_host || url.domain().is_some())
+    }
+}
+
+/// Refuses what servers resolve as file systems do, and what shows that options or escapes of a URL were meant.
+fn is_part_of_prefix(part: &str) -> bool {
+    !matches!(part, "" | "." | "..")
+        && part.trim() == part
+        && !part.contains(|c: char| c.is_control() || matches!(c, '?' | '#' | '%' | '\\'))
+}
+
+/// Stricter than the parser of URLs, which drops or reinterprets what it does not expect.
 fn is_endpoint(text: &str) -> bool {
-    let Some(("http" | "https", authority)) = text.split_once("://") else { return false };
+    let Some(("http" | "https", rest)) = text.split_once("://") else { return false };
+    let mut parts = rest.split('/');
+    let authority = parts.next().unwrap_or_default();
+    if Url::parse(text).is_err() || !parts.all(|part| check_name("a path", part).is_ok()) {
+        return false;
+    }
+
     let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok();
     let host =
         authority.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(authority, |(host, _)| host);
@@ -86,19 +127,72 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Place::Directory(path) => path.display().fmt(f),
-            Place::S3(Bucket { endpoint, name, prefix, .. }) => write!(f, "{endpoint}/{name}/{prefix}"),
+            Place::S3(bucket) => bucket.fmt(f),
         }
     }
 }
 
-/// What requests to S3 are signed with.
-#[derive(Clone, PartialEq, Eq, serde::Deserialize)]
-#[serde(deny_unknown_fields)]
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.endpoint, self.name, self.prefix)
+    }
+}
+
+/// What requests to a store in S3 are signed with, and how a worker reaches it.
+#[derive(Clone, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(deny_unknown_fields, default)]
 pub struct Keys {
     /// Names the account.
-    pub access_key: String,
+    pub access_key: Option<String>,
     /// Its secret.
-    pub secret_key: String,
+    pub secret_key: Option<String>,
+    /// Belongs to temporary keys.
+    pub session_token: Option<String>,
+    /// A file that has the three above. The caller puts them in its place.
+    pub keys_file: Option<PathBuf>,
+    /// Certificates that are trusted beside the host's CAs: those of CAs, or the server's own.
+    pub ca_file: Option<PathBuf>,
+    /// The URL of an HTTP proxy; empty for none. Without it the environment decides.
+    pub proxy: Option<String>,
+    /// Whether the bucket is named in the host name instead of the path.
+    pub virtual_hosted: bool,
+}
+
+impl Keys {
+    /// Checks the values, without reading files.
+    ///
+    /// # Errors
+    /// The first wrong one, with its key and what would be right. No secret is quoted.
+    pub fn check(&self) -> Result<(), String> {
+        let Self { access_key, secret_key, session_token, keys_file, ca_file, proxy, .. } = self;
+        if keys_file.is_some() && [access_key, secret_key, session_token].into_iter().any(Option::is_some) {
+            return Err("keys_file: write the keys either in that file or here".into());
+        }
+        for (key, value) in [("access_key", access_key), ("secret_key", secret_key)] {
+            if value.is_none() && keys_file.is_none() {
+                return Err(format!("{key}: it is missing, write access_key and secret_key, or keys_file"));
+            }
+        }
+        for (key, path) in [("keys_file", keys_file), ("ca_file", ca_file)] {
+            if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {
+                return Err(format!("{key}: write an absolute path: value={}", path.display()));
+            }
+        }
+
+        let is_proxy = |text: &str| {
+            let is_plain = |url: Url| url.path() == "/" && url.query().or(url.fragment()).is_none();
+            (text.starts_with("http://") || text.starts_with("https://"))
+                && text.chars().all(|c| c.is_ascii_graphic())
+                && Url::parse(text).is_ok_and(is_plain)
+        };
+        match proxy.as_deref().is_none_or(|proxy| proxy.is_empty() || is_proxy(proxy)) {
+            true => Ok(()),
+            false => Err(
+                "proxy: write http://[USER:PASSWORD@]HOST:PORT or the same with https://, or \"\" for none"
+                    .into(),
+            ),
+        }
+    }
 }
 
 impl fmt::Debug for Keys {

@@ -10,6 +10,7 @@ pub struct Metrics {
     requests: Family<[(&'static str, &'static str); 2], Counter>,
     pub(crate) sent_bytes: Counter,
     pub(crate) received_bytes: Counter,
+    pub(crate) stalled_requests: Counter,
     pub(crate) wrong_answers: Counter,
     pub(crate) damaged_objects: Counter,
 }
@@ -26,6 +27,11 @@ impl Metrics {
         for (name, help, counter) in [
             ("spline_backup_sent_bytes", "Bytes written to backup stores", &metrics.sent_bytes),
             ("spline_backup_received_bytes", "Bytes read from backup stores", &metrics.received_bytes),
+            (
+                "spline_backup_stalled_requests",
+                "Requests that were ended because they stood still",
+                &metrics.stalled_requests,
+            ),
             (
                 "spline_backup_wrong_answers",
                 "Answers that did not show what was written",

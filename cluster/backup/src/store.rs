@@ -4,6 +4,12 @@
 
 mod directory;
 mod s3;
+#[cfg(test)]
+mod tests;
+mod watchdog;
+mod window;
+
+pub(crate) use watchdog::Activity;
 
 use crate::location::Place;
 use crate::{Error, Keys, Location, Metrics, Result};
@@ -13,15 +19,21 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
+use watchdog::Watchdog;
+use window::Window;
 
-/// Requests that one call has under way. At 50 ms for an eighth, they move 640 MiB a second, with 64 MiB of buffers.
+/// Most requests that one call has under way; a [`Window`] may allow fewer. At 50 ms for an eighth, they move 640 MiB a second, with 64 MiB of buffers.
 pub(crate) const PARALLEL: usize = 16;
 /// Most bytes that are read of an object. The largest, the manifest of a full volume of 64 TiB, has 6 MiB.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
 /// A request is repeated for so long after its first failure. Longer outages are left to the caller, who can tell the user.
 const RETRY_FOR: Duration = Duration::from_secs(10);
-/// And at least so often, because a single try that hangs outlasts that time.
+/// And at least so often, because on a slow line a single try outlasts that time.
 const TRIES_MIN: u32 = 3;
+/// A try ends when it has made no progress for so long.
+const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+/// A request fails with so many tries that ended that way. The first may have had a dead connection.
+const SILENCES_MAX: u32 = 2;
 /// The pause before a repetition doubles from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// Of larger objects only the length is checked after a write, if the way is safe. Reading them back doubles the traffic.
@@ -34,11 +46,22 @@ pub(crate) struct Item {
     pub(crate) name: String,
     pub(crate) length: u64,
     pub(crate) written: SystemTime,
+    /// The storage class, unless it is the standard one.
+    pub(crate) class: Option<String>,
+}
+
+impl Item {
+    /// Whether the class is known as an archive. Servers may have others; only a read tells those.
+    pub(crate) fn is_archived(&self) -> bool {
+        matches!(self.class.as_deref(), Some("GLACIER" | "DEEP_ARCHIVE"))
+    }
 }
 
 pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T>>;
 
 /// A kind of store. Each call is one try; it is repeated after [`Error::Unavailable`]. Folders end with a slash.
+///
+/// A call is dropped if it stands still. One that can take long tells its progress to [`Activity::current`].
 pub(crate) trait Backend: Send + Sync {
     /// Makes a new store usable.
     fn prepare(&self) -> Answer<'_, ()> {
@@ -47,6 +70,18 @@ pub(crate) trait Backend: Send + Sync {
     /// Whether bytes may change unnoticed on their way to the store. Then all objects are read back.
     fn may_alter(&self) -> bool {
         false
+    }
+    /// Tells the disks apart that may take turns in this place. `None` if there are no such.
+    fn medium(&self) -> Answer<'_, Option<u64>> {
+        Box::pin(async { Ok(None) })
+    }
+    /// How long a call may make no progress.
+    fn silence_limit(&self) -> Duration {
+        SILENCE_LIMIT
+    }
+    /// What the answers so far have shown that the user should know.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
     }
     /// Writes an object durably, and whole or not at all.
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()>;
@@ -60,7 +95,7 @@ pub(crate) trait Backend: Send + Sync {
     fn folders<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<String>>;
 }
 
-/// A place for backups of any number of clusters. Clones share connections.
+/// A place for backups of any number of clusters. Clones share connections, and the limits of parallel transfers.
 ///
 /// Every call fails with [`Error::Unavailable`] or [`Error::Refused`] if the store does.
 #[derive(Clone)]
@@ -69,6 +104,9 @@ pub struct Store {
     /// Its location, for messages.
     pub(crate) name: Arc<str>,
     pub(crate) metrics: Metrics,
+    uploads: Arc<Window>,
+    downloads: Arc<Window>,
+    watchdog: Watchdog,
 }
 
 impl Store {
@@ -77,33 +115,64 @@ impl Store {
     /// # Errors
     /// If a store in S3 has no keys, or its client can not be set up.
     pub fn open(location: &Location, keys: Option<&Keys>, metrics: &Metrics) -> Result<Self> {
-        let is_key = |key: &str| !key.is_empty() && key.chars().all(|c| c.is_ascii_graphic());
-        let backend: Arc<dyn Backend> = match (&location.0, keys) {
-            (Place::Directory(path), _) => Arc::new(directory::Directory(path.clone())),
-            (Place::S3(bucket), Some(keys)) if is_key(&keys.access_key) && !keys.secret_key.is_empty() => {
-                Arc::new(s3::S3::new(bucket, keys)?)
-            }
-            (Place::S3(_), _) => {
-                return Err(Error::Refused(format!(
-                    "the store has no valid keys, set access_key and secret_key in worker.toml: store={location}"
-                )));
-            }
-        };
-        Ok(Self { backend, name: location.to_string().into(), metrics: metrics.clone() })
+        let keys = keys.cloned().unwrap_or_default();
+        Self::open_with(location, keys.clone(), move || Ok(keys.clone()), metrics)
     }
 
-    async fn repeat<T, F: Future<Output = Result<T>>>(
+    /// Opens a store whose keys may change. While it is in use, `renewed` is asked for them every second, on a thread that may block.
+    ///
+    /// # Errors
+    /// As [`Store::open`].
+    pub fn open_with(
+        location: &Location,
+        keys: Keys,
+        renewed: impl Fn() -> Result<Keys> + Send + Sync + 'static,
+        metrics: &Metrics,
+    ) -> Result<Self> {
+        let backend: Arc<dyn Backend> = match &location.0 {
+            Place::Directory(path) => Arc::new(directory::Directory(path.clone())),
+            Place::S3(bucket) => Arc::new(s3::S3::new(bucket, keys, Arc::new(renewed))?),
+        };
+        Ok(Self::new(backend, &location.to_string(), metrics))
+    }
+
+    pub(crate) fn new(backend: Arc<dyn Backend>, name: &str, metrics: &Metrics) -> Self {
+        let [uploads, downloads] = [Window::new(), Window::new()].map(Arc::new);
+        Self {
+            backend,
+            name: name.into(),
+            metrics: metrics.clone(),
+            uploads,
+            downloads,
+            watchdog: Watchdog::default(),
+        }
+    }
+
+    /// For how long requests have been waiting without any of them making progress.
+    pub fn silent_for(&self) -> Duration {
+        self.watchdog.silent_for()
+    }
+
+    /// Tries a request until it succeeds, is refused, or has failed or stood still for too long.
+    pub(crate) async fn repeat<T, F: Future<Output = Result<T>>>(
         &self,
         op: &'static str,
         request: impl Fn() -> F,
     ) -> Result<T> {
-        let (mut pause, mut first_failure, mut tries) = (PAUSES.0, None, 0);
+        let (mut pause, mut first_failure, mut tries, mut silences) = (PAUSES.0, None, 0, 0);
+        let (watched, limit) = (self.watchdog.begin(), self.backend.silence_limit());
         loop {
             tries += 1;
-            let result = request().await;
+            let result = watched.run(limit, request()).await.unwrap_or_else(|| {
+                silences += 1;
+                self.metrics.stalled_requests.inc();
+                Err(Error::Unavailable(format!("it hangs, a request stood still for {} s", limit.as_secs())))
+            });
             self.metrics.requested(op, result.is_ok());
             let Err(Error::Unavailable(cause)) = result else { return result };
-            if first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_FOR && tries >= TRIES_MIN {
+
+            let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
+            if failing_for >= RETRY_FOR && tries >= TRIES_MIN || silences >= SILENCES_MAX {
                 return Err(Error::Unavailable(format!(
                     "the backup store fails, check it and the way to it: store={} op={op} cause={cause}",
                     self.name
@@ -115,12 +184,28 @@ impl Store {
         }
     }
 
-    /// Writes an object, until the store shows it.
+    /// Makes a new store usable.
+    pub(crate) async fn prepare(&self) -> Result<()> {
+        self.repeat("put", || self.backend.prepare()).await
+    }
+
+    /// Runs a download of about so many bytes when the line has room for it. For tasks: what a guest or a user waits for passes them.
+    pub(crate) async fn in_turn<T>(
+        &self,
+        bytes: usize,
+        download: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        self.downloads.run(bytes, download).await
+    }
+
+    /// Writes an object, until the store shows it. Small ones, such as the pin of a restore, do not wait for the data of backups.
     pub(crate) async fn put(&self, key: &str, bytes: &Bytes) -> Result<()> {
-        self.repeat("put", || async {
+        let is_small = bytes.len() <= READ_BACK_BYTES_MAX;
+        let upload = self.repeat("put", || async {
             self.backend.put(key, bytes.clone()).await?;
+            Activity::current().note();
             self.metrics.sent_bytes.inc_by(bytes.len() as u64);
-            let is_there = match bytes.len() <= READ_BACK_BYTES_MAX || self.backend.may_alter() {
+            let is_there = match is_small || self.backend.may_alter() {
                 true => self.backend.get(key).await?.as_ref() == Some(bytes),
                 false => self.backend.length(key).await? == Some(bytes.len() as u64),
             };
@@ -129,8 +214,8 @@ impl Store {
                 return Err(Error::Unavailable(format!("it does not show {key} as it was just written")));
             }
             Ok(())
-        })
-        .await
+        });
+        if is_small { upload.await } else { self.uploads.run(bytes.len(), upload).await }
     }
 
     pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>> {

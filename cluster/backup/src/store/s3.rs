@@ -1,157 +1,239 @@
 //! A store in S3. It uses only what every server has: PUT, GET, HEAD and DELETE of one object, and ListObjectsV2.
+//!
+//! Proxies and load balancers answer too, with any status. So an answer counts only if it has the form that S3 gives it.
 
-use super::{Answer, Backend, Item, OBJECT_BYTES_MAX};
+mod client;
+mod failure;
+mod listing;
+#[cfg(test)]
+mod mock;
+mod reply;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside};
 use crate::location::Bucket;
 use crate::{Error, Keys, Result};
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::path::Path;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use client::{Client, Request, Settings};
+use listing::Page;
+use reply::Reply;
+use reqwest::StatusCode;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
-/// Longest request. It lets the parallel requests of a backup through a line of 5 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Codes of errors that no repetition helps against, with what does.
-const REFUSALS: [(&str, &str); 6] = [
-    ("NoSuchBucket", "make the bucket"),
-    ("AuthorizationHeaderMalformed", "check its region"),
-    ("RequestTimeTooSkewed", "set the worker's clock"),
-    ("InvalidAccessKeyId", CHECK_KEYS),
-    ("SignatureDoesNotMatch", CHECK_KEYS),
-    ("AccessDenied", CHECK_KEYS),
-];
-const CHECK_KEYS: &str = "check the keys in worker.toml, and that they may put, get, list and delete";
+/// The settings are read again when they are older, so that new keys reach tasks that are running.
+const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
+/// Most pages of a listing. Those of 1000 keys hold six full backups of the largest volume.
+const PAGES_MAX: usize = 200_000;
+
+/// Gives the keys as they are now. It may read files.
+pub(super) type KeySource = Arc<dyn Fn() -> Result<Keys> + Send + Sync>;
 
 pub(super) struct S3 {
-    client: AmazonS3,
-    prefix: String,
-    /// Without TLS.
-    is_plain: bool,
+    bucket: Bucket,
+    keys: KeySource,
+    current: Mutex<Current>,
+    is_versioned: AtomicBool,
+    refuses_checksums: AtomicBool,
+}
+
+struct Current {
+    client: Arc<Client>,
+    read: Instant,
+    /// Why the settings could not be used then.
+    error: Option<Error>,
 }
 
 impl S3 {
-    pub(super) fn new(bucket: &Bucket, keys: &Keys) -> Result<Self> {
-        let is_plain = bucket.endpoint.starts_with("http://");
-        let options = ClientOptions::new()
-            .with_allow_http(is_plain)
-            .with_no_system_certificates(is_plain)
-            .with_timeout(REQUEST_TIMEOUT);
-        // A few quick repetitions here, so that one failed page does not restart a listing of hundreds.
-        let backoff = BackoffConfig { init_backoff: super::PAUSES.0, ..BackoffConfig::default() };
-        let client = AmazonS3Builder::new()
-            .with_client_options(options)
-            .with_retry(RetryConfig { backoff, max_retries: 2, retry_timeout: super::RETRY_FOR })
-            .with_endpoint(&bucket.endpoint)
-            .with_region(&bucket.region)
-            .with_bucket_name(&bucket.name)
-            .with_access_key_id(&keys.access_key)
-            .with_secret_access_key(&keys.secret_key)
-            .with_disable_bulk_delete(true)
-            .build()
-            .map_err(|error| {
-                Error::Refused(format!(
-                    "can not set up a client for S3, check the host's CA certificates: cause={}",
-                    describe(&error)
-                ))
-            })?;
-        Ok(Self { client, prefix: bucket.prefix.clone(), is_plain })
+    pub(super) fn new(bucket: &Bucket, first: Keys, keys: KeySource) -> Result<Self> {
+        let client = Arc::new(Client::new(bucket, Settings::read(first)?)?);
+        Ok(Self {
+            bucket: bucket.clone(),
+            keys,
+            current: Mutex::new(Current { client, read: Instant::now(), error: None }),
+            is_versioned: false.into(),
+            refuses_checksums: false.into(),
+        })
     }
 
-    fn path(&self, key: &str) -> Path {
-        format!("{}{key}", self.prefix).into()
+    /// A client for the present settings: `old`, if that still fits.
+    async fn renew(&self, old: Option<Arc<Client>>) -> Result<Arc<Client>> {
+        let (bucket, keys) = (self.bucket.clone(), self.keys.clone());
+        aside(move || {
+            let settings = Settings::read(keys()?)?;
+            match old.filter(|old| old.fits(&settings)) {
+                Some(old) => Ok(old),
+                None => Client::new(&bucket, settings).map(Arc::new),
+            }
+        })
+        .await?
     }
-}
 
-/// One line, with the innermost cause, which says "connection refused" or what is wrong with a certificate.
-fn describe(error: &object_store::Error) -> String {
-    /// A proxy may answer with a whole page.
-    const CHARS_MAX: usize = 1000;
-    let mut text = error.to_string();
-    let innermost = std::iter::successors(std::error::Error::source(error), |error| error.source()).last();
-    if let Some(cause) = innermost.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
-        text = format!("{text}: {cause}");
+    /// A file that is half written or mistyped stops nothing: the settings from before stay.
+    async fn client(&self) -> Arc<Client> {
+        let mut current = self.current.lock().await;
+        if current.read.elapsed() >= SETTINGS_AGE_MAX {
+            current.read = Instant::now();
+            let renewed = self.renew(Some(current.client.clone())).await;
+            let error = renewed.map(|client| current.client = client).err();
+            if let Some(error) = error.as_ref().filter(|_| error != current.error) {
+                tracing::warn!(store = %self.bucket, %error, "the store keeps its earlier settings");
+            }
+            current.error = error;
+        }
+        current.client.clone()
     }
-    text.chars().filter(|c| !c.is_control()).take(CHARS_MAX).collect()
-}
 
-fn judge(error: object_store::Error) -> Error {
-    use object_store::Error::{PermissionDenied, Unauthenticated};
-    let cause = describe(&error);
-    let remedy = REFUSALS
-        .iter()
-        .find(|(code, _)| cause.contains(&format!("<Code>{code}<")))
-        .map(|(_, remedy)| *remedy);
-    match remedy.or(matches!(error, PermissionDenied { .. } | Unauthenticated { .. }).then_some(CHECK_KEYS)) {
-        Some(remedy) => Error::Refused(format!("the backup store refuses, {remedy}: cause={cause}")),
-        None => Error::Unavailable(cause),
+    /// Sends a request. `read` says what the reply means, or `None` if it is a failure.
+    async fn ask<T>(&self, request: Request<'_>, read: impl FnOnce(&Reply) -> Option<T>) -> Result<T> {
+        let client = self.client().await;
+        let reply = client.send(&request).await?;
+        read(&reply).ok_or_else(|| client.failure(&request, &reply))
     }
-}
 
-/// Tells a missing object from a missing bucket, and from other errors.
-fn if_found<T>(result: object_store::Result<T>) -> Result<Option<T>> {
-    let is_missing = matches!(result, Err(object_store::Error::NotFound { .. }));
-    match result.map_err(judge) {
-        Err(Error::Unavailable(_)) if is_missing => Ok(None),
-        other => other.map(Some),
+    /// Buckets with Object Lock demand a checksum. Some servers refuse it, each in other words, so only a try without it tells.
+    async fn write(&self, key: &str, bytes: Bytes) -> Result<()> {
+        let client = self.client().await;
+        let has_checksum = !self.refuses_checksums.load(Relaxed);
+        let request = Request::Put { key, bytes: &bytes, has_checksum };
+        let mut reply = client.send(&request).await?;
+
+        if failure::may_be_about_checksum(&reply) {
+            let other =
+                client.send(&Request::Put { key, bytes: &bytes, has_checksum: !has_checksum }).await?;
+            if other.is_of_object() {
+                self.refuses_checksums.store(has_checksum, Relaxed);
+            }
+            if !failure::may_be_about_checksum(&other) {
+                reply = other;
+            }
+        }
+
+        if !reply.is_of_object() {
+            return Err(client.failure(&request, &reply));
+        }
+        self.is_versioned.store(reply.header("x-amz-version-id").is_some_and(|id| id != "null"), Relaxed);
+        Ok(())
+    }
+
+    /// Hands each page of a listing to `take`.
+    async fn list(&self, folder: &str, is_shallow: bool, mut take: impl FnMut(Page)) -> Result<()> {
+        let prefix = format!("{}{folder}", self.bucket.prefix);
+        let (mut token, mut seen) = (None, HashSet::new());
+        loop {
+            let mut page = self.page(&prefix, is_shallow, token.as_deref()).await?;
+            token = page.next.take();
+            take(page);
+
+            let Some(token) = &token else { return Ok(()) };
+            if !seen.insert(token.clone()) || seen.len() >= PAGES_MAX {
+                return Err(Error::Unavailable(format!("its listing of {prefix} does not end")));
+            }
+        }
+    }
+
+    /// Repeats a few times by itself, so that one failed page does not restart a listing of hundreds.
+    async fn page(&self, prefix: &str, is_shallow: bool, token: Option<&str>) -> Result<Page> {
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let request = Request::List { prefix, is_shallow, token };
+            let page = self.ask(request, |reply| Page::parse(reply, prefix)).await;
+            match page.and_then(|page| page) {
+                Err(Error::Unavailable(_)) if token.is_some() && tries < TRIES_MIN => {
+                    tokio::time::sleep(PAUSES.0 * tries).await;
+                }
+                other => return other,
+            }
+        }
     }
 }
 
 impl Backend for S3 {
-    /// The signature has the body's SHA-256, but not every server compares it. SeaweedFS 4.18 ignores `x-amz-checksum-sha256` as well.
-    fn may_alter(&self) -> bool {
-        self.is_plain
-    }
-
-    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()> {
-        Box::pin(async move { self.client.put(&self.path(key), bytes.into()).await.map(drop).map_err(judge) })
-    }
-
-    fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
-        Box::pin(async move {
-            let Some(answer) = if_found(self.client.get(&self.path(key)).await)? else { return Ok(None) };
-            let mut bytes = Vec::with_capacity(answer.meta.size.min(OBJECT_BYTES_MAX as u64) as usize);
-            let mut body = answer.into_stream();
-            while bytes.len() < OBJECT_BYTES_MAX
-                && let Some(part) = body.try_next().await.map_err(judge)?
-            {
-                bytes.extend_from_slice(&part);
-            }
-            Ok(Some(bytes.into()))
+    /// Makes a new client, which knows the CAs that the host has now.
+    fn prepare(&self) -> Answer<'_, ()> {
+        Box::pin(async {
+            let client = self.renew(None).await?;
+            *self.current.lock().await = Current { client, read: Instant::now(), error: None };
+            Ok(())
         })
     }
 
-    fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
-        Box::pin(
-            async move { Ok(if_found(self.client.head(&self.path(key)).await)?.map(|object| object.size)) },
-        )
+    /// The signature has the body's SHA-256, but not every server compares it. SeaweedFS 4.18 ignores `x-amz-checksum-sha256` as well.
+    fn may_alter(&self) -> bool {
+        self.bucket.endpoint.starts_with("http://")
     }
 
+    fn warnings(&self) -> Vec<String> {
+        let warning = format!(
+            "the bucket has versioning, so deleted backups give no space back; add a lifecycle rule that expires noncurrent \
+             versions and delete markers: bucket={}",
+            self.bucket.name
+        );
+        self.is_versioned.load(Relaxed).then_some(warning).into_iter().collect()
+    }
+
+    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()> {
+        Box::pin(self.write(key, bytes))
+    }
+
+    fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
+        Box::pin(self.ask(Request::Get(key), |reply| match reply.is_of_object() && reply.is_framed() {
+            true => Some(Some(reply.body.clone())),
+            false => reply.is_no_such_key().then_some(None),
+        }))
+    }
+
+    /// The reply to HEAD has no body, which would tell who says "not found", or why it is refused. The reply to GET has one.
+    fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+        Box::pin(async move {
+            let reply = self.client().await.send(&Request::Head(key)).await?;
+            let length = reply.header("content-length").and_then(|length| length.parse().ok());
+            match length.filter(|_| reply.is_of_object() && !reply.is_html()) {
+                Some(length) => Ok(Some(length)),
+                None => Ok(self.get(key).await?.map(|bytes| bytes.len() as u64)),
+            }
+        })
+    }
+
+    /// S3 answers 204. A few servers answer 200, as any web server may, so then the object must be gone.
     fn remove<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
-        Box::pin(async move { if_found(self.client.delete(&self.path(key)).await).map(drop) })
+        Box::pin(async move {
+            let is_sure = self.ask(Request::Delete(key), |reply| match reply.status {
+                StatusCode::NO_CONTENT => Some(true),
+                StatusCode::OK => Some(false),
+                _ => reply.is_no_such_key().then_some(true),
+            });
+            match is_sure.await? || self.length(key).await?.is_none() {
+                true => Ok(()),
+                false => Err(Error::Unavailable(format!("it still shows {key}, which was just deleted"))),
+            }
+        })
     }
 
     fn items<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<Item>> {
         Box::pin(async move {
-            let (mut items, prefix) = (Vec::new(), format!("{}{folder}", self.prefix));
-            let mut listing = self.client.list(Some(&self.path(folder)));
-            while let Some(object) = listing.try_next().await.map_err(judge)? {
-                if let Some(name) = object.location.as_ref().strip_prefix(&prefix) {
-                    items.push(Item {
-                        name: name.into(),
-                        length: object.size,
-                        written: object.last_modified.into(),
-                    });
-                }
-            }
+            let mut items = Vec::new();
+            self.list(folder, false, |page| items.extend(page.items)).await?;
             Ok(items)
         })
     }
 
     fn folders<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<String>> {
         Box::pin(async move {
-            let listing = self.client.list_with_delimiter(Some(&self.path(folder))).await.map_err(judge)?;
-            Ok(listing.common_prefixes.iter().filter_map(Path::filename).map(String::from).collect())
+            let mut folders = Vec::new();
+            self.list(folder, true, |page| folders.extend(page.folders)).await?;
+
+            // A folder may be on two pages.
+            folders.sort_unstable();
+            folders.dedup();
+            Ok(folders)
         })
     }
 }
