@@ -2,7 +2,7 @@
 //!
 //! Used by `main.rs` and by `spline dev`. Must not know how settings are used.
 
-use anyhow::{Error, ensure};
+use anyhow::{Error, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 use spline_backup::Keys;
 use spline_process::config::{address, size};
@@ -49,7 +49,18 @@ pub struct Config {
     pub cache: ByteSize,
     /// The keys of S3 stores, by the store's name. They are never printed.
     #[serde(skip_serializing)]
-    pub keys: BTreeMap<String, Keys>,
+    pub keys: KeyTable,
+}
+
+/// The sections `[keys.NAME]`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(transparent)]
+pub struct KeyTable {
+    /// By the name of the store.
+    pub stores: BTreeMap<String, Keys>,
+    /// The config file, from which they are read again while the worker runs.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
 }
 
 impl Default for Config {
@@ -64,7 +75,7 @@ impl Default for Config {
             tasks: 4,
             task_rate: ByteSize(200 << 20),
             cache: ByteSize(256 << 20),
-            keys: BTreeMap::new(),
+            keys: KeyTable::default(),
         }
     }
 }
@@ -93,6 +104,9 @@ impl Config {
             "task_rate: write at least {RATE_MIN}, or 0 for no limit: value={task_rate}"
         );
         ensure!(cache >= CACHE_MIN, "cache: write at least {CACHE_MIN}: value={cache}");
+        for (name, keys) in &self.keys.stores {
+            keys.check().map_err(|why| anyhow!("keys.{name}.{why}"))?;
+        }
         Ok(())
     }
 }
@@ -118,6 +132,11 @@ mod tests {
             ("tasks = 65", "tasks:"),
             ("task_rate = 100", "task_rate:"),
             ("cache = '1M'", "cache:"),
+            ("keys.a = { access_key = 'A' }", "keys.a.secret_key:"),
+            ("keys.a = { access_key = 'A', keys_file = '/k' }", "keys.a.keys_file:"),
+            ("keys.a = { keys_file = '/k', ca_file = 'ca.pem' }", "keys.a.ca_file:"),
+            ("keys.a = { keys_file = '/k', proxy = 'proxy:3128' }", "keys.a.proxy:"),
+            ("keys.a = { keys_file = '/k', proxy = 'socks5://proxy' }", "keys.a.proxy:"),
         ] {
             assert!(load(text).expect_err(text).to_string().starts_with(key), "{text}");
         }
@@ -127,7 +146,9 @@ mod tests {
     fn keys_are_shown_neither_in_settings_nor_in_errors() -> anyhow::Result<()> {
         let loaded = load("[keys.a]\naccess_key = 'A987654321'\nsecret_key = 'S987654321'")?;
         let printed = config::print(&loaded)?;
-        assert!(loaded.keys.contains_key("a") && !format!("{printed}{loaded:?}").contains("987654321"));
+        assert!(
+            loaded.keys.stores.contains_key("a") && !format!("{printed}{loaded:?}").contains("987654321")
+        );
         load(&printed)?;
         for line in
             ["secret_key = 'S987654321", "secret_key = 987654321", "secrte = '987654321'", "S987654321"]

@@ -1,9 +1,12 @@
 //! Joins what the metadata server says about a store with the keys of this worker. Must not know what is done with a store.
 
+use crate::config::{Config, KeyTable};
 use prometheus_client::registry::Registry;
+use serde::Deserialize;
 use spline_backup::{BackupRef, Error, Keys, Location, Metrics, Store};
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, PoisonError};
+use spline_process::config;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most stores that stay open, far more than a cluster has. Beyond that all are opened anew.
 const OPEN_MAX: usize = 256;
@@ -26,14 +29,16 @@ pub(crate) struct Located {
 
 /// The stores that were used. Their users share connections.
 pub(crate) struct Stores {
-    keys: BTreeMap<String, Keys>,
+    keys: Arc<KeyTable>,
     metrics: Metrics,
     open: Mutex<HashMap<Place, Store>>,
 }
 
 impl Stores {
-    pub(crate) fn new(keys: BTreeMap<String, Keys>, registry: &mut Registry) -> Self {
-        Self { keys, metrics: Metrics::register(registry), open: Mutex::default() }
+    pub(crate) fn new(mut keys: KeyTable, registry: &mut Registry) -> Self {
+        // A pipe can be read only once.
+        keys.file.take_if(|file| !file.is_file());
+        Self { keys: Arc::new(keys), metrics: Metrics::register(registry), open: Mutex::default() }
     }
 
     pub(crate) fn open(&self, place: &Place) -> Result<Store, Error> {
@@ -42,18 +47,86 @@ impl Stores {
             return Ok(store.clone());
         }
         let location = Location::parse(&place.url, place.endpoint.as_deref(), place.region.as_deref())?;
-        let (name, keys) = (&place.name, self.keys.get(&place.name));
-        if location.needs_keys() && keys.is_none() {
-            return Err(Error::Refused(format!(
-                "the worker has no keys for this store; add [keys.{name}] with access_key and secret_key to worker.toml of every worker, \
-                 and restart them: store={name}"
-            )));
-        }
-        let store = Store::open(&location, keys, &self.metrics)?;
+        let (table, name) = (self.keys.clone(), place.name.clone());
+        let keys = match location.needs_keys() {
+            // A slip in the file must not stop a store that was set up before.
+            true => present_keys(&table, &name).or_else(|error| keys_in(&table, &name).map_err(|_| error))?,
+            false => Keys::default(),
+        };
+        let store = Store::open_with(&location, keys, move || present_keys(&table, &name), &self.metrics)?;
+
         if open.len() >= OPEN_MAX {
             open.clear();
         }
         open.insert(place.clone(), store.clone());
         Ok(store)
+    }
+}
+
+/// The content of a `keys_file`.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct KeysFile {
+    access_key: String,
+    secret_key: String,
+    session_token: Option<String>,
+}
+
+fn unreadable(error: anyhow::Error) -> Error {
+    Error::Refused(format!("the worker can not read the settings of the store: {error:#}"))
+}
+
+/// The keys of a store, as the files have them now.
+fn present_keys(at_start: &KeyTable, name: &str) -> Result<Keys, Error> {
+    match &at_start.file {
+        Some(file) => keys_in(&config::load::<Config>(Some(file)).map_err(unreadable)?.keys, name),
+        None => keys_in(at_start, name),
+    }
+}
+
+fn keys_in(table: &KeyTable, name: &str) -> Result<Keys, Error> {
+    let mut keys = table.stores.get(name).cloned().ok_or_else(|| {
+        Error::Refused(format!(
+            "the worker has no keys for this store; add [keys.{name}] with access_key and secret_key to worker.toml of every worker, \
+             and restart them: store={name}"
+        ))
+    })?;
+    keys.check().map_err(|why| unreadable(anyhow::anyhow!("keys.{name}.{why}")))?;
+
+    let Some(file) = keys.keys_file.take() else { return Ok(keys) };
+    let KeysFile { access_key, secret_key, session_token } = config::load(Some(&file)).map_err(unreadable)?;
+    Ok(Keys { access_key: Some(access_key), secret_key: Some(secret_key), session_token, ..keys })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn keys_follow_their_files_and_a_slip_stops_no_store() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (file, keys_file) = (dir.path().join("worker.toml"), dir.path().join("keys.toml"));
+        let pair = "access_key = 'A'\nsecret_key = 'S'\n";
+        fs::write(&file, format!("[keys.old]\n{pair}"))?;
+        let table = KeyTable { file: Some(file.clone()), ..config::load::<Config>(Some(&file))?.keys };
+        let stores = Stores::new(table, &mut Registry::default());
+        let open = |name: &str| {
+            let endpoint = Some("http://127.0.0.1".into());
+            stores.open(&Place { name: name.into(), url: "s3://b".into(), endpoint, region: None }).map(drop)
+        };
+        assert!(matches!(open("new"), Err(Error::Refused(text)) if text.contains("[keys.new]")));
+
+        fs::write(&file, "[keys.new]\naccess_key = 'A")?;
+        assert!(matches!(open("new"), Err(Error::Refused(text)) if text.contains("line 2")));
+        open("old")?;
+
+        fs::write(&file, format!("[keys.new]\nkeys_file = {keys_file:?}\nproxy = ''"))?;
+        for token in ["first", "second"] {
+            fs::write(&keys_file, format!("{pair}session_token = '{token}'"))?;
+            let keys = present_keys(&stores.keys, "new")?;
+            assert_eq!((keys.session_token.as_deref(), keys.proxy.as_deref()), (Some(token), Some("")));
+        }
+        Ok(open("new")?)
     }
 }
