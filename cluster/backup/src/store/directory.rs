@@ -143,7 +143,12 @@ impl Backend for Directory {
                     let name = format!("{folder}{name}");
                     match entry.is_dir() {
                         true => folders.push(name + "/"),
-                        false => items.push(Item { name, length: entry.len(), written: entry.modified()? }),
+                        false => items.push(Item {
+                            name,
+                            length: entry.len(),
+                            written: entry.modified()?,
+                            class: None,
+                        }),
                     }
                 }
             }

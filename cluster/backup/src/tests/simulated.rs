@@ -130,7 +130,7 @@ impl World {
     fn connect(&self, seed: Option<u64>, gate: Option<Arc<Semaphore>>) -> Store {
         let dice = seed.map(|seed| Mutex::new(StdRng::seed_from_u64(seed)));
         let client = Client { world: self.clone(), dice, gate, lied: Mutex::default() };
-        Store { backend: Arc::new(client), name: "simulated".into(), metrics: Metrics::default() }
+        Store::new(Arc::new(client), "simulated", &Metrics::default())
     }
 }
 
@@ -197,6 +197,10 @@ impl Client {
 }
 
 impl Backend for Client {
+    fn silence_limit(&self) -> Duration {
+        LONG * 1000
+    }
+
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()> {
         self.change(key, Some(bytes))
     }
@@ -232,6 +236,7 @@ impl Backend for Client {
                     name: key[folder.len()..].into(),
                     length: bytes.len() as u64,
                     written: *written,
+                    class: None,
                 })
                 .collect()
         };

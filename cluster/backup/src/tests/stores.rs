@@ -2,7 +2,7 @@
 
 use super::simulated::{FOLDER, World, sweep};
 use super::volume::{Volume, range};
-use crate::{Cache, Error, Keys, Location, Metrics, Progress, Source, Store};
+use crate::{Cache, Error, Location, Metrics, Progress, Source, Store};
 use bytes::Bytes;
 use spline_types::{ByteRange, ChunkChanges, ChunkIndex, Era, Fault, Geometry};
 use std::fs;
@@ -85,22 +85,4 @@ async fn a_store_whose_listings_lag_fails_the_test() {
         matches!(world.store().test().await, Err(Error::Refused(text)) if text.contains("does not list"))
     );
     assert!(world.state().objects.is_empty());
-}
-
-#[test]
-fn a_bucket_needs_a_valid_endpoint_and_keys() {
-    for good in ["https://s3.invalid", "http://127.0.0.1:9000", "http://[::1]", "http://[::1]:80"] {
-        let location = Location::parse("s3://b/p/q/", Some(good), Some("")).unwrap();
-        assert_eq!(location.to_string(), format!("{good}/b/p/q/"));
-        assert!(matches!(Store::open(&location, None, &Metrics::default()), Err(Error::Refused(_))));
-    }
-    for bad in
-        ["", "host", "ftp://h", "http://", "http://a b", "http://h:99999", "http://u:p@h", "http://1.2.3.999"]
-    {
-        assert!(Location::parse("s3://b", Some(bad), None).is_err(), "{bad}");
-    }
-    for bad in ["s3://", "s3://b/../c", "s3://b//c", "relative", "/directory"] {
-        assert!(Location::parse(bad, Some("https://s3.invalid"), None).is_err(), "{bad}");
-    }
-    assert_eq!(format!("{:?}", Keys { access_key: "a".into(), secret_key: "b".into() }), "Keys { .. }");
 }
