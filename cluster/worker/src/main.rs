@@ -50,6 +50,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.task_rate = flags.task_rate.unwrap_or(config.task_rate);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);
+        config.keys.file.clone_from(&flags.common.config);
         path::expand("trust_dir", &mut config.trust_dir)
     };
     let Some(mut config) = flags.common.start("worker", overrides, Config::check)? else { return Ok(()) };
