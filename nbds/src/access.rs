@@ -6,14 +6,17 @@
 use anyhow::{Context, bail, ensure};
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
+use spline_process::config;
+use spline_process::text::Text;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::str::FromStr;
 
 /// Longest name of a client, bytes. It must fit into a certificate's common name of 64, after a prefix.
 const NAME_BYTES_MAX: usize = 48;
+/// Largest access file, bytes: room for a hundred thousand clients.
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Declares a text that `$is_valid` has accepted.
 macro_rules! checked_text {
@@ -155,8 +158,8 @@ impl Access {
 
     /// Reads the file again. After an error, the content stays as it was.
     pub(crate) fn reload(&mut self, path: &Path) -> anyhow::Result<()> {
-        let text = match std::fs::read_to_string(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        let text = match Text::read(path, FILE_BYTES_MAX).and_then(|text| text.whole()) {
+            Err(error) if error.is_not_found() => String::new(),
             read => read.with_context(|| format!("can not read the access file: path={}", path.display()))?,
         };
         if text != self.text {
@@ -168,10 +171,7 @@ impl Access {
     }
 
     fn parse(text: String) -> anyhow::Result<Self> {
-        let clients: BTreeMap<ClientName, Grant> = toml::from_str(&text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            anyhow::anyhow!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
-        })?;
+        let clients: BTreeMap<ClientName, Grant> = config::parse(&text).map_err(anyhow::Error::msg)?;
         // Otherwise a key would stay good after its client was removed.
         let mut owners = BTreeMap::new();
         for (name, grant) in &clients {

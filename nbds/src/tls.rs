@@ -36,7 +36,9 @@ impl Client {
 
 /// Reads a server's file, as [`crate::keys::Authority::server`] makes it.
 pub(crate) fn config(path: &Path) -> anyhow::Result<Arc<ServerConfig>> {
-    let config = std::fs::read(path).map_err(anyhow::Error::from).and_then(|pem| config_of(&pem));
+    let config = spline_process::text::read(path)
+        .map_err(anyhow::Error::from)
+        .and_then(|pem| config_of(pem.as_bytes()));
     config.map(Arc::new).with_context(|| {
         format!(
             "can not use the server's certificate, make one with `spline nbd certify`: path={}",

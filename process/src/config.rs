@@ -6,23 +6,21 @@
 pub mod address;
 pub mod duration;
 pub mod path;
+pub mod rate;
 pub mod size;
 
+use crate::text;
 use anyhow::Context;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error, Visitor};
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 
-/// Largest config file, bytes. Real ones are far smaller, so this refuses a wrong path, such as a disk image, without reading it.
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
 /// Most characters of a line that an error message quotes.
 const LINE_CHARS_MAX: usize = 120;
-/// Characters that word processors put in place of quotes and spaces. TOML does not accept them, and they are hard to see.
-const LOOKALIKES: [char; 12] =
-    ['“', '”', '„', '‟', '″', '‘', '’', '«', '»', '\u{a0}', '\u{202f}', '\u{200b}'];
+/// Words by which a file with secrets is known, in lower case.
+const SECRET_WORDS: [&str; 7] =
+    ["[keys", "access_key", "secret", "token", "password", "private key", "spl1-"];
 
 /// Reads a config file; without a path, the defaults.
 ///
@@ -32,74 +30,42 @@ const LOOKALIKES: [char; 12] =
 pub fn load<T: DeserializeOwned + Default>(path: Option<&Path>) -> anyhow::Result<T> {
     let Some(path) = path else { return Ok(T::default()) };
     let shown = path.display();
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(CONFIG_BYTES_MAX + 1).read_to_end(&mut bytes));
-    read.with_context(|| format!("can not read the config file: path={shown}"))?;
-    anyhow::ensure!(
-        bytes.len() as u64 <= CONFIG_BYTES_MAX,
-        "config file is too large, is it the right one: path={shown} limit={CONFIG_BYTES_MAX}"
-    );
-    let mut text = decode(bytes)
-        .map_err(|why| anyhow::anyhow!("config file is refused, save it as UTF-8: path={shown} {why}"))?;
-    if !text.contains('\n') {
-        // Some editors end lines with a carriage return only.
-        text = text.replace('\r', "\n");
-    }
-    toml::from_str(&text).map_err(|error| {
-        if has_keys(&text) {
-            let before = error.span().map_or(0, |span| text.floor_char_boundary(span.start));
-            let (line, why) = (1 + text[..before].matches('\n').count(), error.message());
+    let text = text::read(path).with_context(|| format!("can not read the config file: path={shown}"))?;
+    parse(&text).map_err(|why| anyhow::anyhow!("config file is refused: path={shown} {why}"))
+}
+
+/// Parses TOML that people have typed.
+///
+/// # Errors
+/// The line that is wrong, and why. Errors go to logs, so a file with secrets is not quoted.
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    toml::from_str(text).map_err(|error| {
+        let before = &text[..error.span().map_or(0, |span| text.floor_char_boundary(span.start))];
+        let number = 1 + before.matches('\n').count();
+        let line = text.lines().nth(number - 1).unwrap_or_default();
+        let lookalike = text::lookalike(line).map(|clause| format!("; {clause}")).unwrap_or_default();
+        let why = error.message().replace('\n', ", ").replace("a sequence", "a list in [ ]");
+
+        let in_force = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        if in_force.chain([line]).any(has_secret) {
             // What stands before these words may quote a value.
             let plain = why.rfind(" expected ").or_else(|| why.find("missing field"));
             let why = plain.map_or("check its quotes and its value", |at| why[at..].trim());
-            return anyhow::anyhow!(
-                "config file is refused: path={shown} line {line}, not shown because the file has keys: {why}"
-            );
+            return format!("line {number}, not shown because the file has keys: {why}{lookalike}");
         }
-        let place = error.span().map(|span| place(&text, span.start)).unwrap_or_default();
-        let why = error.message().replace('\n', ", ").replace("a sequence", "a list in [ ]");
-        anyhow::anyhow!("config file is refused: path={shown}{place}: {why}")
+
+        let shown: String = line.trim().chars().take(LINE_CHARS_MAX).collect();
+        match error.span() {
+            Some(_) => format!("line {number}, `{shown}`: {why}{lookalike}"),
+            None => why,
+        }
     })
 }
 
-/// Whether a file has the keys of a store. Errors go to logs, so they must not quote it.
-fn has_keys(text: &str) -> bool {
-    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    lines.any(|line| ["[keys", "access_key", "secret_key"].iter().any(|word| line.contains(word)))
-}
-
-/// Decodes the text of a file: UTF-8, or UTF-16 with a byte order mark.
-fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    let units = |swap: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = bytes[2..].as_chunks();
-        let units = pairs.iter().copied().map(swap).collect::<Vec<u16>>();
-        let text = String::from_utf16(&units).ok().filter(|text| odd.is_empty() && !text.contains('\0'));
-        text.ok_or_else(|| "cause=\"broken UTF-16\"".to_owned())
-    };
-    match bytes.as_slice() {
-        [0xff, 0xfe, ..] => return units(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => return units(u16::from_be_bytes),
-        _ if bytes.contains(&0) => return Err("cause=\"null characters, as in UTF-16\"".to_owned()),
-        _ => {}
-    }
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        format!("line={}", 1 + good.iter().filter(|byte| **byte == b'\n').count())
-    })?;
-    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
-}
-
-/// Describes where a file is wrong: the line with its text, which includes the key, and a lookalike character if there is one.
-fn place(text: &str, at: usize) -> String {
-    let at = text.floor_char_boundary(at);
-    let start = text[..at].rfind('\n').map_or(0, |end| end + 1);
-    let line = text[start..].lines().next().unwrap_or_default().trim();
-    let number = 1 + text[..start].matches('\n').count();
-    let shown: String = line.chars().take(LINE_CHARS_MAX).collect();
-    let lookalike = line.chars().find(|c| LOOKALIKES.contains(c)).map(|found| {
-        format!(", which has {found:?} (U+{:04X}), TOML knows plain quotes and spaces only", u32::from(found))
-    });
-    format!(" line {number}, `{shown}`{}", lookalike.unwrap_or_default())
+fn has_secret(line: &str) -> bool {
+    let line = line.to_ascii_lowercase();
+    let has_login = line.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
+    has_login || SECRET_WORDS.iter().any(|word| line.contains(word))
 }
 
 /// For serde: a value that may be text or a number.
@@ -190,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_huge_or_missing_file_is_refused() {
-        let (dir, path) = write("#".repeat(CONFIG_BYTES_MAX as usize + 1));
+        let (dir, path) = write("#".repeat(text::BYTES_MAX as usize + 1));
         assert!(format!("{:#}", load::<Example>(Some(&path)).expect_err("refused")).contains("too large"));
         assert!(load::<Example>(Some(&dir.path().join("none"))).is_err());
     }
@@ -211,9 +177,24 @@ mod tests {
             let (_dir, path) = write(file);
             format!("{:#}", load::<Example>(Some(&path)).expect_err("refused"))
         };
-        assert!(refused(b"# a\n# gr\xf6\xdfer\n").ends_with("line=2"));
+        assert!(refused(b"# gr\xf6\xdfer\nlisten = '\xf6'\n").contains("line 2 has characters"));
         assert!(refused(b"#\0 \0a\0").contains("UTF-16"));
         assert!(refused("lease = \"1s\"\nlisten = “a”\n".as_bytes()).contains("U+201C"));
         assert!(refused("listen\u{a0}= \"a\"\n".as_bytes()).contains("U+00A0"));
+    }
+
+    #[test]
+    fn secrets_are_not_quoted() {
+        for line in [
+            "SECRET_KEY = “hush”",
+            "session_token = hush",
+            "listen = http://me:hush@proxy:3128",
+            "# secret_key = 'hush\x07'",
+            "spl1-hush",
+        ] {
+            let said = parse::<Example>(&format!("lease = '1s'\n{line}\n")).expect_err(line);
+            assert!(said.starts_with("line 2") && !said.contains("hush"), "{said}");
+            assert_eq!(said.contains("U+201C"), line.contains('“'), "{said}");
+        }
     }
 }

@@ -7,7 +7,8 @@
 //!
 //! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] → [`logs`] → [`open_files`] → [`activation`] →
 //! [`listening`] → [`metrics`] → [`ready`] → [`watchdog`] → [`signals`]. A process that takes over from another one uses
-//! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the allocator.
+//! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the allocator, [`text`] decodes the files that
+//! people type.
 
 #![deny(unsafe_code)]
 
@@ -24,6 +25,7 @@ pub mod ready;
 pub mod shortage;
 pub mod signals;
 pub mod standard_streams;
+pub mod text;
 pub mod watchdog;
 
 pub use flags::CommonFlags;

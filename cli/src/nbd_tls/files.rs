@@ -64,8 +64,9 @@ impl ConfigDir {
             );
             replace(&path, &Authority::generate()?, SECRET)?;
         }
-        let authority =
-            fs::read_to_string(&path).map_err(anyhow::Error::from).and_then(|pem| Authority::parse(&pem));
+        let authority = spline_process::text::read(&path)
+            .map_err(anyhow::Error::from)
+            .and_then(|pem| Authority::parse(&pem));
         authority.with_context(|| format!("can not use the authority: path={}", path.display()))
     }
 }

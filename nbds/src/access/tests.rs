@@ -31,8 +31,9 @@ fn a_certificate_has_the_rights_of_its_section() {
 #[test]
 fn mistakes_are_named() {
     for (text, said) in [
-        ("[a]\nwrit = []", "line 2: unknown field `writ`"),
+        ("[a]\nwrit = []", "line 2, `writ = []`: unknown field `writ`"),
         ("[a]\nread = ['*-a']", "not a pattern"),
+        ("[a]\nread = [“a”]", "U+201C"),
         ("[a]\nread = ['']", "not a pattern"),
         ("[a]\ncertificate = 'ab'", "not a fingerprint"),
         ("['../a']", "not a client's name"),
@@ -55,4 +56,17 @@ fn an_edit_keeps_the_lines_of_others() {
         format!("{rest}\n\n[\"a.b\"]\nwrite = []\nread = []\n")
     );
     assert!(parsed("'a.b' = { read = ['x'] }").without(&name).is_err());
+}
+
+#[test]
+fn files_of_other_editors_give_the_same_rights() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let utf16 =
+        format!("\u{feff}{}", WEB1.replace('\n', "\r\n")).encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [utf16, [b"# f\xfcr web1\n", WEB1.as_bytes()].concat(), format!("\u{feff}{WEB1}").into()] {
+        std::fs::write(&file, bytes).unwrap();
+        let access = Access::load(file.path()).unwrap();
+        assert_eq!(access.clients(), parsed(WEB1).clients());
+        assert!(access.without(&"web1".parse().unwrap()).unwrap().clients().is_empty());
+    }
 }
