@@ -2,11 +2,14 @@
 //!
 //! Called by `main`. Must not know how commands are carried out.
 
+mod habits;
+pub mod size;
 pub mod value;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use size::NewSize;
 use spline_nbd_device::Device;
-use spline_process::config::path;
+use spline_process::config::{path, rate};
 use spline_types::{ByteSize, LimitChange, OnUnavailable, VolumeName};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -28,6 +31,7 @@ pub(crate) const MIGRATE: &str = "Be the destination of a live migration: read w
 #[command(
     name = "spline",
     version,
+    mut_subcommands = habits::accept,
     after_help = "Example:\n  spline dev                          try a whole cluster in one process\n  spline volume create disk0 10G\n  spline nbd export disk0 --socket /tmp/disk0.sock\n\nExit status: 0 success, 1 failure, 2 wrong usage.\nAn empty environment variable counts as not set. With --json, errors are printed as JSON too, on standard error.\n\nThe commands volume and cluster ask this host's gateway which cluster it belongs to, and refuse to change another\ncluster. The gateway's address is in SPLINE_GATEWAY_ADMIN; set it to none to skip this check."
 )]
 pub struct Cli {
@@ -99,6 +103,16 @@ pub enum Command {
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(Cluster),
+    /// Short for `cluster status`
+    #[command(after_help = "Example:\n  spline status --wait 1min")]
+    Status {
+        /// Wait until every copyset is healthy, at most for this time
+        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        wait: Option<u32>,
+        /// List every copyset
+        #[arg(long)]
+        copysets: bool,
+    },
     /// Let hosts join the cluster, list and remove them, renew their keys
     #[command(subcommand, after_help = "Example:\n  spline host add host2 host3")]
     Host(crate::host::HostCommand),
@@ -128,6 +142,9 @@ pub enum Command {
         after_help = "Examples:\n  spline dev                 data stays in ./.dev\n  spline dev --check         write, read back, verify through NBD, then stop"
     )]
     Dev(Dev),
+    /// Print the version of this program
+    #[command(after_help = "Example:\n  spline version --json")]
+    Version,
     /// Print a shell's completion script
     #[command(after_help = "Example:\n  spline completions bash > /etc/bash_completion.d/spline")]
     Completions {
@@ -148,7 +165,11 @@ pub enum Volume {
         #[arg(value_parser = value::new_volume)]
         name: VolumeName,
         /// The volume's size, such as 10G or 512MiB (both are powers of two)
-        size: ByteSize,
+        #[arg(required_unless_present = "size_flag")]
+        size: Option<ByteSize>,
+        /// The same as SIZE
+        #[arg(long = "size", short = 's', value_name = "SIZE", conflicts_with = "size")]
+        size_flag: Option<ByteSize>,
         /// Smallest block that guests can address. Disk images are usually made for 512. Guests are always told that 4096 is the best
         /// size
         #[arg(long, value_enum, default_value = "512")]
@@ -157,7 +178,7 @@ pub enum Volume {
         #[arg(long, default_value = "wait", value_name = "POLICY")]
         on_unavailable: OnUnavailable,
         /// Limit what the volume's clients may do together, as in `volume set`; several times for several limits
-        #[arg(long = "limit", value_name = "LIMIT=VALUE")]
+        #[arg(long = "limit", value_name = "LIMIT=VALUE", value_parser = size::limit)]
         limits: Vec<LimitChange>,
     },
     /// List all volumes
@@ -171,13 +192,23 @@ pub enum Volume {
         name: VolumeName,
     },
     /// Enlarge a volume; guests see the new size at once or when they reconnect
-    #[command(after_help = "Example:\n  spline volume resize disk0 20G")]
+    #[command(after_help = "Examples:\n  spline volume resize disk0 20G\n  spline volume resize disk0 +10G")]
     Resize {
         /// The volume's name
         #[arg(value_parser = value::volume)]
         name: VolumeName,
-        /// The volume's new size; must not be smaller than the old one
-        size: ByteSize,
+        /// The volume's new size, which must not be smaller than the old one; or + and what to add
+        #[arg(required_unless_present = "size_flag", allow_hyphen_values = true)]
+        size: Option<NewSize>,
+        /// The same as SIZE
+        #[arg(
+            long = "size",
+            short = 's',
+            value_name = "SIZE",
+            conflicts_with = "size",
+            allow_hyphen_values = true
+        )]
+        size_flag: Option<NewSize>,
     },
     /// Limit what a volume's clients may do together. Takes effect within two seconds, also for guests that run. Limits that are not
     /// named stay as they are
@@ -189,7 +220,7 @@ pub enum Volume {
         #[arg(value_parser = value::limited)]
         name: VolumeName,
         /// What to limit, such as iops=500 or bandwidth=100M
-        #[arg(required = true, value_name = "LIMIT=VALUE")]
+        #[arg(required = true, value_name = "LIMIT=VALUE", value_parser = size::limit)]
         limits: Vec<LimitChange>,
     },
     /// Rename a volume; it must not be exported
@@ -234,7 +265,7 @@ pub enum BlockSizeArg {
     #[value(name = "512")]
     B512,
     /// 4096 bytes
-    #[value(name = "4096")]
+    #[value(name = "4096", aliases = ["4k", "4K"])]
     B4096,
 }
 
@@ -468,7 +499,7 @@ pub enum Cluster {
     )]
     Set {
         /// What to change, such as replicas=3
-        #[arg(value_name = "KEY=VALUE")]
+        #[arg(value_name = "KEY=VALUE", value_parser = size::setting)]
         settings: Vec<String>,
         /// Also lower the number of replicas, which deletes copies of all data
         #[arg(long, short)]
@@ -512,7 +543,7 @@ pub struct Scrub {
     #[arg(conflicts_with = "status", value_parser = value::volume)]
     pub volume: Option<VolumeName>,
     /// Most bytes that each chunkserver reads per second, such as 50M (default: no limit)
-    #[arg(long, value_name = "BYTES", conflicts_with = "status")]
+    #[arg(long, value_name = "BYTES", conflicts_with = "status", value_parser = rate::parse)]
     pub rate: Option<ByteSize>,
     /// Return at once. The check goes on
     #[arg(long, conflicts_with = "status")]
@@ -613,6 +644,8 @@ mod tests {
             "spline volume create disk0 1X",
             "spline volume create disk0 1G --block-size 1024",
             "spline volume create disk0 1G --limit 500",
+            "spline volume create disk0 1G --size 2G",
+            "spline volume resize disk0",
             "spline volume set disk0",
             "spline host add",
             "spline host add a --role root",
@@ -635,6 +668,48 @@ mod tests {
         ] {
             let error = parse_from::<Cli>(line.split(' ').map(Into::into)).expect_err(line);
             assert_eq!(error.exit_code(), 2, "{line}");
+        }
+    }
+
+    fn parsed(line: &str) -> Result<Command, clap::Error> {
+        parse_from::<Cli>(format!("spline {line}").split(' ').map(Into::into)).map(|cli| cli.command)
+    }
+
+    #[test]
+    fn words_of_other_tools_are_understood() {
+        for (habit, line) in [
+            ("volume list", "volume ls"),
+            ("volume show a", "volume info a"),
+            ("volume delete a", "volume rm a"),
+            ("snap remove a@b", "snapshot rm a@b"),
+            ("nbd client list", "nbd client ls"),
+            ("backup store delete a", "backup store rm a"),
+            ("volume create a 1G --block-size 4k", "volume create a 1G --block-size 4096"),
+            ("volume set a bandwidth=100MB/s", "volume set a bandwidth=100M"),
+        ] {
+            assert_eq!(
+                format!("{:?}", parsed(habit).expect(habit)),
+                format!("{:?}", parsed(line).expect(line))
+            );
+        }
+    }
+
+    #[test]
+    fn no_sign_or_unit_is_dropped() {
+        for (line, said) in [
+            ("volume resize a -1G", "can not shrink"),
+            ("volume resize a --size -1G", "can not shrink"),
+            ("volume set a iops=+100", "without +"),
+            ("volume set a bandwidth=+10M", "without +"),
+            ("volume set a bandwidth=100Mb", "not bits"),
+            ("cluster scrub --rate 1Gb/s", "not bits"),
+            ("cluster set replicas=+1", "without +"),
+            ("cluster set rebuild_after=+10min", "without +"),
+            ("audit --until +2h", "how long ago"),
+            ("audit --since 20260301", "how long ago"),
+        ] {
+            let error = parsed(line).expect_err(line).to_string();
+            assert!(error.contains(said), "{error}");
         }
     }
 

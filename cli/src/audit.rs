@@ -90,12 +90,12 @@ fn row(entry: &Entry) -> Vec<String> {
 /// Milliseconds since 1970.
 fn time(text: &str) -> Result<u64, String> {
     let dated = |rest| format!("{}{rest}", text.trim_end_matches('Z')).parse::<chrono::NaiveDateTime>().ok();
+    // A plus means the future, and a long number is a date or a Unix time.
+    let is_ago = !text.starts_with('+') && (text.len() < 8 || text.contains(char::is_alphabetic));
     match (["", ":00", "T00:00:00"].into_iter().find_map(dated), value::seconds(text)) {
         (Some(time), _) => Ok(time.and_utc().timestamp_millis().try_into().unwrap_or(0)),
-        (None, Ok(seconds)) => Ok(unix_ms().saturating_sub(u64::from(seconds) * 1000)),
-        (None, Err(_)) => {
-            Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into())
-        }
+        (None, Ok(seconds)) if is_ago => Ok(unix_ms().saturating_sub(u64::from(seconds) * 1000)),
+        (None, _) => Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into()),
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Called by `main`. Must not know generated types, or how a clone reads through its layers.
 
+use crate::args::size::NewSize;
 use crate::args::value;
-use crate::exit;
+use crate::exit::{self, Refused};
 use crate::mds::MdsClient;
 use crate::output::{Output, WrongUsage};
 use spline_types::{ByteSize, VolumeName};
@@ -20,9 +21,9 @@ pub enum CloneCommand {
         /// The new volume's name
         #[arg(value_parser = value::new_volume)]
         name: VolumeName,
-        /// The new volume's size; must not be smaller than the source (default: that of the source)
-        #[arg(long)]
-        size: Option<ByteSize>,
+        /// The new volume's size; must not be smaller than the source. With +, what to add (default: that of the source)
+        #[arg(long, allow_hyphen_values = true)]
+        size: Option<NewSize>,
         /// Changes nothing: it is ready when the command returns
         #[arg(long)]
         no_wait: bool,
@@ -42,12 +43,18 @@ pub enum CloneCommand {
 pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
-        CloneCommand::Clone { size: Some(ByteSize(0)), .. } => {
+        CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => {
             Err(WrongUsage("a clone can not be smaller than its source, leave --size out: size=0".into())
                 .into())
         }
         CloneCommand::Clone { source, name, size, .. } => {
-            output.print(&client.create_clone(&source, &name, size).await?, |cloned| {
+            let size = match size {
+                Some(size) => Some(size.total(size_of(&client, &source)).await?),
+                None => None,
+            };
+            let cloned = client.create_clone(&source, &name, size).await?;
+            crate::volume::warn_of_pool(&client, &name, output).await;
+            output.print(&cloned, |cloned| {
                 let since = if cloned.existed { ", exists already" } else { "" };
                 format!("{name}  {}  clone of {source}{since}", ByteSize(cloned.volume.size_bytes))
             })
@@ -56,4 +63,13 @@ pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyho
             output.print(&client.children(&name).await?, |names| names.join("\n"))
         }
     }
+}
+
+/// The size of a volume or a snapshot, bytes.
+async fn size_of(client: &MdsClient, source: &VolumeName) -> anyhow::Result<u64> {
+    let Some((volume, name)) = source.snapshot() else { return Ok(client.get(source).await?.size_bytes) };
+    let found = client.snapshots(Some(&volume), false).await?.into_iter().find(|it| it.name == name.as_str());
+    let missing =
+        || Refused::NotFound(format!("no such snapshot, see `spline snapshot ls {volume}`: name={source}"));
+    Ok(found.ok_or_else(missing)?.size_bytes)
 }

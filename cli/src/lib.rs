@@ -47,7 +47,7 @@ pub mod volume_backup;
 
 use clap::CommandFactory;
 use output::{Output, WrongUsage};
-use spline_process::environment;
+use spline_process::{VERSION, environment};
 use std::process::ExitCode;
 
 /// Exit status for wrong usage.
@@ -79,11 +79,19 @@ pub fn main() -> ExitCode {
 
 /// Whether a command has the statuses of [`exit`].
 fn tells_why(command: &args::Command) -> bool {
-    use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Top, Volume};
+    use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Status, Top, Volume};
     matches!(command, Volume(args::Volume::Transfer(_)))
         || !matches!(
             command,
-            Volume(_) | Cluster(_) | Mds(_) | Host(_) | Join(_) | Authority(_) | Top(_) | Dev(_)
+            Volume(_)
+                | Cluster(_)
+                | Mds(_)
+                | Host(_)
+                | Join(_)
+                | Authority(_)
+                | Top(_)
+                | Dev(_)
+                | Status { .. }
         )
 }
 
@@ -99,6 +107,9 @@ fn refuse(error: &clap::Error, json: bool) -> ExitCode {
 
 fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     let mds = || reach::prepare(&cli.global);
+    if let Some(volume) = exported(&cli.command) {
+        transfer::warn_unless_raw(volume, output);
+    }
     match cli.command {
         args::Command::Host(command) => block_on(host::run(command, &mds()?, output)),
         args::Command::Audit(wanted) => block_on(audit::run(wanted, &mds()?, output)),
@@ -111,6 +122,9 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Backup(command) => block_on(volume_backup::run(command, &mds()?, output)),
         args::Command::Task(command) => block_on(task::run(command, &mds()?, output)),
         args::Command::Cluster(command) => block_on(cluster::run(command, &mds()?, output)),
+        args::Command::Status { wait, copysets } => {
+            block_on(cluster::run(args::Cluster::Status { wait, copysets }, &mds()?, output))
+        }
         args::Command::Mds(command) => block_on(members::run(command, &mds()?, output)),
         args::Command::Gateway(command) => block_on(gateway::run(command, output)),
         args::Command::Top(wanted) => block_on(top::run(wanted, &mds()?, output)),
@@ -119,11 +133,28 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Export(command) => export::command::run(command, output),
         args::Command::Libvirt(command) => libvirt::run(command, output),
         args::Command::Dev(wanted) => dev::run(&wanted, output),
+        args::Command::Version => {
+            output.print(&serde_json::json!({ "version": VERSION }), |_| format!("spline {VERSION}"))
+        }
         args::Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut args::Cli::command(), "spline", &mut script);
             output::write(&script)
         }
+    }
+}
+
+/// The volume that a command begins to export. Not one that migrates: its file must not be read while another host writes it.
+fn exported(command: &args::Command) -> Option<&str> {
+    use args::Command::{Export, Nbd, Vhost};
+    match command {
+        Nbd(args::Nbd::Export(args::NbdExport { export, migrate: false, .. }))
+        | Nbd(args::Nbd::Map(args::Map { export, .. }))
+        | Vhost(args::Vhost::Export(args::VhostExport { export, migrate: false, .. })) => {
+            Some(&export.volume)
+        }
+        Export(export::command::ExportCommand::Start(start)) if !start.migrate => Some(&start.volume),
+        _ => None,
     }
 }
 

@@ -3,11 +3,15 @@
 //! Called by `volume`. The data passes through this process, by the cluster's client library. Must never know where chunks lie.
 //!
 //! `save` reads an `image` and writes to a `sink`. `load` reads a `source`. `piece` is what they pass on, `diff` is rbd's format.
+//! `container` knows what is not a raw disk, `archive` looks into it, and `remedy` says what to run instead.
 
+mod archive;
+mod container;
 mod diff;
 mod image;
 mod load;
 mod piece;
+mod remedy;
 mod save;
 mod sink;
 mod source;
@@ -51,7 +55,7 @@ pub struct Save {
     /// A new file, a block device, or - for standard output
     #[arg(value_parser = path::parser())]
     file: PathBuf,
-    /// What to write (default: raw; with --from: rbd-diff)
+    /// What to write (default: raw; with --from: rbd-diff). Needed if the name promises something else, such as x.qcow2 or x.gz
     #[arg(long, value_enum)]
     format: Option<Format>,
     /// Write only what has changed since this older snapshot of the volume
@@ -123,6 +127,22 @@ pub async fn run(command: TransferCommand, mds: MdsClient, output: Output) -> an
     match command {
         TransferCommand::Save(wanted) => save::run(&cluster, wanted, output).await,
         TransferCommand::Load(wanted) => load::run(&cluster, wanted, output).await,
+    }
+}
+
+/// Warns if a `file:` volume is not a raw disk. It is served all the same: a guest decides on the bytes of its disk, and must not be able to
+/// lock itself out.
+pub(crate) fn warn_unless_raw(volume: &str, output: Output) {
+    let Some(path) = volume.strip_prefix("file:") else { return };
+    // The gateway may be allowed to read what this user is not.
+    let found = source::container_at(path.as_ref())
+        .unwrap_or_else(|_| container::Container::of_name(path).map(|(named, _)| named));
+    if let Some(found) = found {
+        output.warn(&format!(
+            "this file looks like {}, but is served as a raw disk, and a guest that writes would damage it; `spline volume load {path} \
+             NAME` says how to get the disk out",
+            found.what
+        ));
     }
 }
 

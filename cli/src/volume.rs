@@ -9,7 +9,10 @@ use crate::confirm;
 use crate::mds::snapshots::Rollback;
 use crate::mds::{self as metadata, MdsClient, Volume};
 use crate::output::{Output, WrongUsage, ago, pairs, unix_ms};
+use anyhow::Context;
 use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};
+
+const NO_SIZE: &str = "name a size, such as 10G";
 
 /// Carries out one command on volumes.
 ///
@@ -28,20 +31,25 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
     let client = MdsClient::connect_at_home(mds, output).await?;
     let changed = |volume: &Volume| format!("{}  {}\n", volume.name, ByteSize(volume.size_bytes));
     match command {
-        args::Volume::Create { name, size, block_size, on_unavailable, limits: _ } => {
+        args::Volume::Create { name, size, size_flag, block_size, on_unavailable, limits: _ } => {
             let block_size = match block_size {
                 args::BlockSizeArg::B512 => 512,
                 args::BlockSizeArg::B4096 => 4096,
             };
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
-            output.print(&client.create(&name, size, block_size, on_unavailable, limits).await?, changed)
+            let size = size.or(size_flag).context(NO_SIZE)?;
+            let volume = client.create(&name, size, block_size, on_unavailable, limits).await?;
+            warn_of_pool(&client, &name, output).await;
+            output.print(&volume, changed)
         }
         args::Volume::Transfer(command) => crate::transfer::run(command, client, output).await,
         args::Volume::Ls => list::run(&client, output).await,
         args::Volume::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))
         }
-        args::Volume::Resize { name, size } => {
+        args::Volume::Resize { name, size, size_flag } => {
+            let now = async { Ok(client.get(&name).await?.size_bytes) };
+            let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
             let volume = client.resize(&name, size).await?;
             metadata::until_followed(&volume).await;
             output.print(&volume, changed)
@@ -57,6 +65,17 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
         args::Volume::Rm { name, yes, force, snapshots } => {
             remove(&client, &name, yes, force, snapshots, output).await
         }
+    }
+}
+
+/// Says that there are no pools, if a new volume is the first whose name begins like that of one.
+pub(crate) async fn warn_of_pool(client: &MdsClient, name: &VolumeName, output: Output) {
+    let Some((pool, _)) = name.as_str().split_once('/') else { return };
+    // The volume is there, so a failure to list others only repeats the warning.
+    let (next, _) = client.page(pool.to_owned()).await.unwrap_or_default();
+    if next.iter().filter(|volume| volume.name.starts_with(&format!("{pool}/"))).count() < 2 {
+        output
+            .warn(&format!("there are no pools, {pool}/ is only a part of the volume's name: volume={name}"));
     }
 }
 

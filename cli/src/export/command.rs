@@ -96,12 +96,12 @@ impl Host {
 pub struct Start {
     /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the gateway may serve
     #[arg(value_parser = value::exported)]
-    volume: String,
+    pub(crate) volume: String,
     /// Refuse writes
     #[arg(long)]
     read_only: bool,
     #[arg(long, conflicts_with = "read_only", help = args::MIGRATE)]
-    migrate: bool,
+    pub(crate) migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
     socket: Option<PathBuf>,

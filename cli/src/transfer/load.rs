@@ -88,6 +88,9 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
             volume.size_bytes
         ));
     }
+    if !exists {
+        crate::volume::warn_of_pool(&cluster.mds, name, output).await;
+    }
     let snapshot = to.as_ref().map(ToString::to_string);
     output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)
 }

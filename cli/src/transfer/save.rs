@@ -6,7 +6,7 @@ use super::diff::Header;
 use super::image::Image;
 use super::piece::length;
 use super::sink::{Kind, Sink};
-use super::{Cluster, Format, Save, snapshot_of};
+use super::{Cluster, Format, STANDARD, Save, remedy, snapshot_of};
 use crate::output::{Output, WrongUsage};
 use crate::progress::{Interrupt, Progress, Unit};
 use crate::snapshot::{sibling, volume_of};
@@ -45,6 +45,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
     };
     // Before signals are caught: opening a named pipe waits for its reader.
     let (sink, partial) = Sink::open(file, format, wanted.overwrite)?;
+    check_name(&wanted, sink.kind, output)?;
     let (mut interrupt, kind) = (Interrupt::catch()?, sink.kind);
     let older = match &from {
         Some(from) => Some(cluster.open(&snapshot_of(&volume_of(source), from)?).await?),
@@ -82,6 +83,33 @@ pub(super) async fn run(cluster: &Cluster, wanted: Save, output: Output) -> anyh
         )?),
         Kind::File | Kind::Device => output.print(&saved, |_| line),
     }
+}
+
+/// Refuses a file whose name promises another format, unless `--format` is given. Then it only warns.
+fn check_name(wanted: &Save, kind: Kind, output: Output) -> Result<(), WrongUsage> {
+    let path = match kind {
+        Kind::File => wanted.file.clone(),
+        // The shell may have opened a file.
+        Kind::Stream if wanted.file == Path::new(STANDARD) => {
+            std::fs::read_link("/proc/self/fd/1").unwrap_or_default()
+        }
+        Kind::Stream | Kind::Device => return Ok(()),
+    };
+    let (format, flags) = match (&wanted.from, wanted.format) {
+        (Some(from), _) => ("rbd-diff", format!(" --from={}", crate::shell::quoted(from))),
+        (None, Some(Format::RbdDiff)) => ("rbd-diff", " --format rbd-diff".to_owned()),
+        (None, _) => ("raw", String::new()),
+    };
+    let Some((what, command)) = remedy::for_save(&path, &wanted.source, &flags) else { return Ok(()) };
+
+    let why = format!("the name is that of {what}, but the format is {format}");
+    let remedy =
+        command.map_or_else(|| "choose another name".into(), |command| format!("run instead: {command}"));
+    if wanted.format.is_none() && kind == Kind::File {
+        return Err(WrongUsage(format!("{why} (--format {format} writes it all the same); {remedy}")));
+    }
+    output.warn(&format!("{why}: path={}", path.display()));
+    Ok(())
 }
 
 /// Returns the bytes of data.

@@ -2,14 +2,16 @@
 //!
 //! Called by `load`. Must not know the cluster.
 
+use super::container::{Container, HEAD_BYTES, TAIL_BYTES};
 use super::diff::{self, Parser};
 use super::piece::{PIECE_BYTES, Piece, ZEROS};
-use super::{Format, Load, STANDARD};
+use super::{Format, Load, STANDARD, remedy};
+use crate::args::BlockSizeArg;
 use crate::exit::Refused;
 use crate::output::{Output, WrongUsage};
 use crate::progress::{Progress, Unit};
-use crate::shell::quoted;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
+use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 use spline_types::{ByteSize, SnapshotName};
 use std::fs::File;
@@ -24,28 +26,8 @@ use tokio::sync::mpsc;
 
 /// Pieces that are read ahead. A volume that is loaded from a pipe grows by up to so many at once.
 const AHEAD_PIECES: usize = 32;
-/// Bytes at the start by which formats are told apart.
-const HEAD_BYTES: u64 = 512;
 /// Time after which progress is shown although no piece has come, because the input is slow or has zeros.
 const QUIET: Duration = Duration::from_millis(500);
-/// Images that qemu-img converts: its name of the format, and the bytes at an offset.
-const IMAGES: [(&str, usize, &[u8]); 7] = [
-    ("qcow2", 0, b"QFI\xfb"),
-    ("qed", 0, b"QED\0"),
-    ("vmdk", 0, b"KDMV"),
-    ("vmdk", 0, b"# Disk DescriptorFile"),
-    ("vhdx", 0, b"vhdxfile"),
-    ("vpc", 0, b"conectix"),
-    ("vdi", 64, b"\x7f\x10\xda\xbe"),
-];
-/// Programs that pack files, and the first bytes of these.
-const PACKERS: [(&str, &[u8]); 5] = [
-    ("gzip", b"\x1f\x8b\x08"),
-    ("xz", b"\xfd7zXZ\0"),
-    ("zstd", b"\x28\xb5\x2f\xfd"),
-    ("bzip2", b"BZh"),
-    ("lz4", b"\x04\x22\x4d\x18"),
-];
 
 /// The first bytes, and the file from which they were read.
 type Input = Chain<Cursor<Vec<u8>>, File>;
@@ -72,10 +54,17 @@ pub(super) struct Source {
 impl Source {
     /// Blocks until the format and the header are known.
     pub(super) fn open(wanted: &Load, output: Output) -> anyhow::Result<Self> {
-        let (input, length) =
-            open(&wanted.file).with_context(|| format!("can not read: path={}", wanted.file.display()))?;
-        let format =
-            wanted.format.map_or_else(|| recognise(input.get_ref().0.get_ref(), &wanted.file), Ok)?;
+        let unreadable = || format!("can not read: path={}", wanted.file.display());
+        let (mut input, length) = open(&wanted.file).with_context(unreadable)?;
+        let is_diff = input.get_ref().0.get_ref().starts_with(diff::MAGIC);
+        let format = wanted.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
+        let refusal = wanted.format.is_none().then(|| refusal(wanted, length.is_some()));
+        if let Some(refusal) = refusal.as_ref().filter(|_| !is_diff)
+            && let Some(found) = container(&mut input, length).with_context(unreadable)?
+        {
+            return Err(refusal(found, read_ahead(&mut input, remedy::LOOK_BYTES).with_context(unreadable)?));
+        }
+
         let (position, expected) = (Arc::<AtomicU64>::default(), wanted.expect_size);
         let (sender, pieces) = mpsc::channel(AHEAD_PIECES);
         let shared = Arc::clone(&position);
@@ -90,8 +79,14 @@ impl Source {
                 (None, None, Some(length))
             }
             (Format::Raw, None) => {
-                let mut input = input;
-                feed(sender, move || next_of_stream(&mut input, expected, &shared))?;
+                let mut tail = Vec::new();
+                feed(sender, move || {
+                    let piece = next_of_stream(&mut input, expected, &shared, &mut tail)?;
+                    match (&piece, &refusal, Container::of_tail(&tail, shared.load(Relaxed))) {
+                        (None, Some(refusal), Some(found)) => Err(refusal(found, &[])),
+                        _ => Ok(piece),
+                    }
+                })?;
                 (None, None, expected.map(|size| size.0))
             }
         };
@@ -164,25 +159,51 @@ fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
         length = Some(file.seek(SeekFrom::End(0))?);
         file.rewind()?;
     }
-    (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
+    (&file).take(diff::MAGIC.len() as u64).read_to_end(&mut head)?;
     ensure!(!head.is_empty(), "it is empty, check the command that has made it");
     Ok((Cursor::new(head).chain(file), length))
 }
 
-/// Refuses what no guest could use as its disk.
-fn recognise(head: &[u8], path: &Path) -> anyhow::Result<Format> {
-    let has = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
-    let file = if path == STANDARD { "FILE".into() } else { quoted(&path.to_string_lossy()) };
-    let remedy = if let Some((name, ..)) = IMAGES.iter().find(|(_, offset, magic)| has(*offset, magic)) {
-        format!("this is a {name} image, convert it first: qemu-img convert -f {name} -O raw {file} disk.raw")
-    } else if let Some((name, _)) = PACKERS.iter().find(|(_, magic)| has(0, magic)) {
-        format!("this is packed, unpack it on the way: {name} -dc {file} | spline volume load - VOLUME")
-    } else if has(0, b"rbd image v") {
-        "this is from rbd export --export-format 2; leave that flag out, or use rbd export-diff for each snapshot".into()
-    } else {
-        return Ok(if has(0, diff::MAGIC) { Format::RbdDiff } else { Format::Raw });
+/// The first bytes of the input, which stay a part of it.
+fn read_ahead(input: &mut Input, bytes: u64) -> io::Result<&[u8]> {
+    let (head, file) = input.get_mut();
+    let head = head.get_mut();
+    file.take(bytes.saturating_sub(head.len() as u64)).read_to_end(head)?;
+    Ok(head)
+}
+
+/// What the input is, unless it is a raw disk. The end of a stream is not known yet.
+fn container(input: &mut Input, length: Option<u64>) -> io::Result<Option<Container>> {
+    let (mut tail, length) = ([0; TAIL_BYTES], length.unwrap_or_default());
+    if let Some(offset) = length.checked_sub(TAIL_BYTES as u64) {
+        input.get_ref().1.read_exact_at(&mut tail, offset)?;
+    }
+    Ok(Container::of_tail(&tail, length).or(Container::of_head(read_ahead(input, HEAD_BYTES)?)))
+}
+
+/// What a regular file is, unless it is a raw disk.
+pub(super) fn container_at(path: &Path) -> io::Result<Option<Container>> {
+    let length = match path.metadata()? {
+        found if found.is_file() => found.len(),
+        _ => return Ok(None),
     };
-    bail!("{remedy} (--format raw loads it as it is)")
+    let mut input = Cursor::new(Vec::new()).chain(File::open(path)?);
+    let _ = fadvise(input.get_ref().1, 0, None, Advice::Random);
+    let found = container(&mut input, Some(length));
+
+    // Another host may be writing a shared file, so nothing of it may stay in this one's cache.
+    for offset in [0, length.saturating_sub(HEAD_BYTES)] {
+        let _ = fadvise(input.get_ref().1, offset, std::num::NonZero::new(2 * HEAD_BYTES), Advice::DontNeed);
+    }
+    found
+}
+
+/// Makes the error for a container with these first bytes.
+fn refusal(wanted: &Load, is_file: bool) -> impl Fn(Container, &[u8]) -> anyhow::Error + use<> {
+    let path = (is_file && wanted.file != Path::new(STANDARD)).then(|| wanted.file.clone());
+    let flags = if wanted.block_size == BlockSizeArg::B4096 { " --block-size 4096" } else { "" };
+    let volume = wanted.name.clone();
+    move |found, head| anyhow!(remedy::for_load(found, head, path.as_deref(), &volume, flags))
 }
 
 fn check_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {
@@ -231,16 +252,19 @@ fn next_of_file(file: &File, length: u64, position: &AtomicU64) -> anyhow::Resul
     Ok(None)
 }
 
-/// The next piece with data.
+/// The next piece with data. `tail` follows the last bytes that were read.
 fn next_of_stream(
     input: &mut Input,
     expected: Option<ByteSize>,
     position: &AtomicU64,
+    tail: &mut Vec<u8>,
 ) -> anyhow::Result<Option<Piece>> {
     loop {
         let mut data = Vec::with_capacity(PIECE_BYTES as usize);
         let bytes = input.take(PIECE_BYTES).read_to_end(&mut data).context("can not read the image")? as u64;
         let offset = position.fetch_add(bytes, Relaxed);
+        tail.extend(&data[data.len().saturating_sub(TAIL_BYTES)..]);
+        tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
         if bytes == 0 || expected.is_some_and(|size| offset + bytes > size.0) {
             return check_size(offset + bytes, expected).map(|()| None);
         }

@@ -1,0 +1,126 @@
+//! Finds the first disk in the beginning of a tar or zip archive. Pure.
+//!
+//! Called by `remedy`, which has the whole archive unpacked if none is found. So whatever is unusual or damaged is `None`.
+
+use super::container::{Container, Way, is_disk};
+
+const BLOCK_BYTES: usize = 512;
+/// Endings of the names of raw disks.
+const RAW: [&str; 5] = ["raw", "img", "iso", "dd", "wic"];
+/// A VMDK below this size only describes a disk that lies in other files.
+const DESCRIPTOR_BYTES_MAX: u64 = 16 << 10;
+
+/// A file in an archive.
+pub(super) struct Member<'a> {
+    pub(super) name: String,
+    pub(super) size: Option<u64>,
+    /// Of tar: its first bytes, if they are known. Of zip: an archive that begins with it.
+    pub(super) head: &'a [u8],
+}
+
+impl Member<'_> {
+    fn is_disk(&self) -> bool {
+        let (name, base) = (self.name.to_ascii_lowercase(), self.name.rsplit('/').next().unwrap_or_default());
+        let is_raw = |name: &str| name.rsplit_once('.').is_some_and(|(_, suffix)| RAW.contains(&suffix));
+        let is_image = |it: Container| matches!(it.way, Way::Qemu(_));
+        let is_named = Container::of_name(&name).is_some_and(|(it, stem)| is_image(it) || is_raw(&stem));
+        // macOS adds a file with that prefix for each one.
+        !base.starts_with("._") && (is_raw(&name) || is_named)
+    }
+
+    /// Unless it is only a part of a disk, or has a name that tools or terminals do not take as it is.
+    fn usable(self) -> Option<Self> {
+        let is_part = self.name.strip_suffix(".vmdk").is_some_and(|stem| {
+            let unnumbered = stem.trim_end_matches(|c: char| c.is_ascii_digit());
+            ["-s", "-f", "-delta"].iter().any(|end| unnumbered.ends_with(end))
+                || self.size.is_some_and(|size| size < DESCRIPTOR_BYTES_MAX)
+        });
+        let is_odd = self.name.contains(|c: char| c.is_control() || "\\[*?\u{fffd}".contains(c));
+        (!is_part && !is_odd && !self.name.starts_with('-')).then_some(self)
+    }
+}
+
+/// Whether it begins with a header of tar, in any of its formats.
+pub(super) fn is_tar(head: &[u8]) -> bool {
+    head.get(..BLOCK_BYTES).is_some_and(|header| {
+        let sum =
+            header[..148].iter().chain(&[b' '; 8]).chain(&header[156..]).map(|byte| u64::from(*byte)).sum();
+        number(&header[148..156]) == Some(sum)
+    })
+}
+
+pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
+    // What records have said about the next member.
+    let (mut long_name, mut long_size, mut is_sparse) = (None, None, false);
+    while is_tar(rest) {
+        let (header, after) = rest.split_at(BLOCK_BYTES);
+        let stored = number(&header[124..136])?;
+        let data = &after[..after.len().min(stored.try_into().ok()?)];
+        match header[156] {
+            b'L' => long_name = Some(text(data)),
+            b'x' => {
+                for (key, value) in
+                    text(data).lines().filter_map(|line| line.split_once(' ')?.1.split_once('='))
+                {
+                    is_sparse |= key.starts_with("GNU.sparse.");
+                    match key {
+                        "GNU.sparse.name" => long_name = Some(value.into()),
+                        "path" => long_name = long_name.or_else(|| Some(value.into())),
+                        "GNU.sparse.realsize" | "GNU.sparse.size" => long_size = value.parse().ok(),
+                        "size" => long_size = long_size.or(value.parse().ok()),
+                        _ => {}
+                    }
+                }
+            }
+            kind => {
+                let name = long_name.take().unwrap_or_else(|| match text(&header[345..500]) {
+                    prefix if header[257..263] == *b"ustar\0" && !prefix.is_empty() => {
+                        format!("{prefix}/{}", text(&header[..100]))
+                    }
+                    _ => text(&header[..100]),
+                });
+                let size =
+                    long_size.take().or(if kind == b'S' { number(&header[483..495]) } else { Some(stored) });
+                let has_holes = std::mem::take(&mut is_sparse) || kind == b'S';
+                let member = Member { name, size, head: if has_holes { &[] } else { data } };
+                if matches!(kind, b'0' | b'S' | 0) && (has_holes || member.is_disk() || is_disk(data)) {
+                    return member.usable();
+                }
+            }
+        }
+        rest = after.get(usize::try_from(stored).ok()?.checked_next_multiple_of(BLOCK_BYTES)?..)?;
+    }
+    None
+}
+
+pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
+    while rest.starts_with(b"PK\x03\x04") {
+        let field = |at: usize, bytes: usize| {
+            Some(rest.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
+        };
+        let (name_end, has_sizes) = (30 + field(26, 2)?, field(6, 2)? & 8 == 0);
+        let size =
+            field(22, 4).map(|size| size as u64).filter(|size| has_sizes && *size != u64::from(u32::MAX));
+        let member = Member { name: text(rest.get(30..name_end)?), size, head: rest };
+        if member.is_disk() {
+            // unzip translates other names.
+            return member.usable().filter(|member| member.name.is_ascii());
+        }
+        rest = rest.get(name_end + field(28, 2)? + field(18, 4)?..)?;
+    }
+    None
+}
+
+/// A field of tar: octal, or binary after a first byte of 128.
+fn number(field: &[u8]) -> Option<u64> {
+    match field {
+        [0x80, binary @ ..] => {
+            binary.iter().try_fold(0u64, |sum, byte| Some(sum.checked_mul(256)? | u64::from(*byte)))
+        }
+        octal => u64::from_str_radix(text(octal).trim(), 8).ok(),
+    }
+}
+
+fn text(field: &[u8]) -> String {
+    String::from_utf8_lossy(field.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+}

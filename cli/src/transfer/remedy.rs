@@ -1,0 +1,233 @@
+//! The commands that get a disk out of a container, or into one, for people to copy.
+//!
+//! Called by `source` and `save`. To see what a packed file holds, it gives the first bytes to the program that the command names. The
+//! commands write only files that do not exist yet. Must not know the cluster.
+
+use super::archive::{disk_in_tar, disk_in_zip};
+use super::container::{Container, TAR, Way};
+use crate::shell::quoted;
+use spline_types::VolumeName;
+use std::io::{Read, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// Bytes of a container that are searched for its disk, before and after unpacking. A block of lz4 has 4 MiB.
+pub(super) const LOOK_BYTES: u64 = 5 << 20;
+/// Longest wait for a program to unpack them.
+const UNPACK_LIMIT: Duration = Duration::from_secs(10);
+/// Containers within each other that are looked into.
+const DEPTH_MAX: usize = 4;
+
+/// How a command gets at some bytes.
+enum Place {
+    /// In the file that this word names.
+    File(String),
+    /// From this command.
+    Stream(String),
+}
+
+impl Place {
+    /// The command that gives the bytes to a program, which takes `standard` in place of a file.
+    fn given_to(&self, program: &str, standard: &str, rest: &str) -> String {
+        match self {
+            Self::File(file) => format!("{program} {file}{rest}"),
+            Self::Stream(stream) => format!("{stream} | {program}{standard}{rest}"),
+        }
+    }
+}
+
+/// Commands that run one after the other.
+struct Script {
+    /// How the names of its files begin.
+    stem: String,
+    steps: Vec<String>,
+}
+
+impl Script {
+    fn new(volume: &VolumeName) -> Self {
+        let stem =
+            volume.as_str().chars().take(64).map(|c| if "/:@".contains(c) { '-' } else { c }).collect();
+        Self { stem, steps: Vec::new() }
+    }
+
+    /// A name that nothing in the working directory has.
+    fn scratch(&self, suffix: &str) -> String {
+        let numbered = (1..1000).map(|number| format!("{}-{number}.{suffix}", self.stem));
+        let mut names = std::iter::once(format!("{}.{suffix}", self.stem)).chain(numbered);
+        let free = names.find(|name| Path::new(name).symlink_metadata().is_err());
+        free.unwrap_or_else(|| format!("{}.{suffix}", super::unique()))
+    }
+
+    /// The bytes in a file, for programs that seek.
+    fn file(&mut self, place: &Place, suffix: &str) -> String {
+        match place {
+            Place::File(file) => file.clone(),
+            Place::Stream(stream) => {
+                let file = self.scratch(suffix);
+                self.steps.push(format!("{stream} | dd of={file} bs=64K conv=excl,sparse"));
+                file
+            }
+        }
+    }
+
+    /// Adds a command with `{in}` and `{out}`. Returns the name that it writes.
+    fn add(&mut self, command: &str, place: &Place, [from, to]: [&str; 2]) -> String {
+        let (input, output) = (self.file(place, from), self.scratch(to));
+        self.steps.push(command.replace("{out}", &output).replace("{in}", &input));
+        output
+    }
+
+    fn ending_with(mut self, step: String) -> String {
+        self.steps.push(step);
+        self.steps.join(" && ")
+    }
+}
+
+/// Why a container is not loaded, and what to do. `path` is `None` for a pipe. `flags` are to be repeated.
+pub(super) fn for_load(
+    found: Container,
+    head: &[u8],
+    path: Option<&Path>,
+    volume: &VolumeName,
+    flags: &str,
+) -> String {
+    let (mut script, mut what, mut head) = (Script::new(volume), found.what.to_owned(), head.to_vec());
+    let mut place = path.map_or_else(|| Place::Stream("...".into()), |path| Place::File(word(path)));
+    let mut name = path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
+    let load = |from: &str| format!("spline volume load {from} {volume}{flags}");
+    let unpack_all = |mut script: Script, command: &str, place: &Place| {
+        let dir = script.add(command, place, ["archive", "unpacked"]);
+        format!("unpack it, then load the disk that is in {dir}: {}", script.steps.join(" && "))
+    };
+    let convert = |mut script: Script, command: &str, place: &Place, suffix: &str| {
+        let raw = script.add(command, place, [suffix, "raw"]);
+        format!("convert it first: {}", script.ending_with(load(&raw)))
+    };
+
+    let (mut way, mut depth) = (found.way, 0);
+    let remedy = loop {
+        let (stream, size);
+        (stream, head, name, size) = match way {
+            Way::Packed(program) => {
+                let inner = Container::of_name(&name).map(|(_, stem)| stem).unwrap_or_default();
+                (place.given_to(&format!("{program} -dc"), "", ""), unpacked(program, &head), inner, None)
+            }
+            Way::Tar => {
+                let Some(disk) = disk_in_tar(&head) else {
+                    let dir = script.scratch("unpacked");
+                    let unpack = place.given_to("tar -xf", " -", &format!(" -C {dir}"));
+                    let command = script.ending_with(format!("mkdir {dir} && {unpack}"));
+                    break format!("unpack it, then load the disk that is in {dir}: {command}");
+                };
+                let stream = place.given_to("tar -xOf", " -", &format!(" {}", quoted(&disk.name)));
+                (stream, disk.head.to_vec(), disk.name, disk.size)
+            }
+            Way::Zip => {
+                let Some(disk) = disk_in_zip(&head) else {
+                    break unpack_all(script, "unzip {in} -d {out}", &place);
+                };
+                let stream = format!("unzip -p {} {}", script.file(&place, "zip"), quoted(&disk.name));
+                // gzip reads the first member of a zip archive.
+                (stream, unpacked("gzip", disk.head), disk.name, disk.size)
+            }
+            Way::Qemu(format) => {
+                break convert(
+                    script,
+                    &format!("qemu-img convert -f {format} -O raw {{in}} {{out}}"),
+                    &place,
+                    format,
+                );
+            }
+            Way::Convert(command) => break convert(script, command, &place, "image"),
+            Way::Extract(command) => break unpack_all(script, command, &place),
+            Way::Advice(advice) => break advice.into(),
+        };
+        if matches!(way, Way::Tar | Way::Zip) {
+            what += &format!(" whose first disk is {}", quoted(&name));
+        }
+
+        depth += 1;
+        let Some(inner) = Container::inside(&head, &name).filter(|_| depth < DEPTH_MAX) else {
+            // So that an archive that breaks off does not become a smaller volume.
+            let expected = size.map(|size| format!(" --expect-size {size}")).unwrap_or_default();
+            break format!(
+                "unpack it on the way: {}",
+                script.ending_with(format!("{stream} | {}{expected}", load("-")))
+            );
+        };
+        what += if matches!(way, Way::Packed(_)) { " that holds " } else { ", " };
+        what += inner.what;
+        (way, place) = (inner.way, Place::Stream(stream));
+    };
+    format!("this is {what}, not a raw disk (--format raw loads it as it is); {remedy}")
+}
+
+/// What the name of a file promises that `save` does not write, and the command that makes it, if there is one.
+pub(super) fn for_save(
+    path: &Path,
+    source: &VolumeName,
+    flags: &str,
+) -> Option<(&'static str, Option<String>)> {
+    let (outer, stem) = Container::of_name(&path.file_name()?.to_string_lossy())?;
+    let (packer, inner) = match outer.way {
+        Way::Packed(program) => (Some(program), Container::of_name(&stem).map(|(it, _)| it)),
+        _ => (None, Some(outer)),
+    };
+    let (mut script, file) = (Script::new(source), word(path));
+    let save = |to: &str| format!("spline volume save {source} {to}{flags}");
+    let into_file = packer.map_or_else(|| format!("> {file}"), |program| format!("| {program} > {file}"));
+
+    let raw = script.scratch("raw");
+    let step = match inner.map(|it| it.way) {
+        None => return Some((outer.what, Some(format!("{} {into_file}", save("-"))))),
+        // The others take a disk, not a diff.
+        Some(_) if !flags.is_empty() => None,
+        Some(Way::Qemu(format)) if format != "dmg" => {
+            // Otherwise its size is rounded to cylinders.
+            let exact = if format == "vpc" { " -o force_size=on" } else { "" };
+            let convert = format!("qemu-img convert -f raw -O {format}{exact} {raw}");
+            let image = script.scratch(&format!("{format}.tmp"));
+            Some(match packer {
+                Some(program) => format!("{convert} {image} && {program} < {image} > {file}"),
+                None => format!("{convert} {file}"),
+            })
+        }
+        Some(Way::Tar) if inner == Some(TAR) => Some(format!("tar -cSf - {raw} {into_file}")),
+        Some(Way::Zip) => Some(format!("zip - {raw} {into_file}")),
+        Some(_) => None,
+    };
+    script.steps.push(save(&raw));
+    Some((outer.what, step.map(|step| script.ending_with(step))))
+}
+
+/// A path as a word that no program takes for a flag, a host or a protocol.
+fn word(path: &Path) -> String {
+    match path.to_str() {
+        Some(text) if path.is_relative() && (text.starts_with('-') || text.contains(':')) => {
+            quoted(&format!("./{text}"))
+        }
+        Some(text) => quoted(text),
+        None => "FILE".into(),
+    }
+}
+
+/// The first bytes that a program unpacks; none if it is not installed.
+fn unpacked(program: &str, packed: &[u8]) -> Vec<u8> {
+    let mut command = Command::new(program);
+    command.arg("-dc").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let Ok(mut child) = command.spawn() else { return Vec::new() };
+
+    // Errors are expected: the input breaks off, and not all of the output is read.
+    let (input, output, packed) = (child.stdin.take(), child.stdout.take(), packed.to_vec());
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    std::thread::spawn(move || input.map(|mut input| input.write_all(&packed)));
+    std::thread::spawn(move || {
+        let mut head = Vec::new();
+        let _ = output.map(|output| output.take(LOOK_BYTES).read_to_end(&mut head));
+        sender.send(head)
+    });
+    let head = receiver.recv_timeout(UNPACK_LIMIT).unwrap_or_default();
+    let _ = child.kill().and_then(|()| child.wait());
+    head
+}
