@@ -10,11 +10,13 @@ use crate::output::{Output, ago, list, table, unix_ms, utc};
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The roles that a host has unless `--only` is given.
 const USUAL_ROLES: [&str; 2] = ["gateway", "chunkserver"];
-const ROLES: [&str; 4] = ["gateway", "chunkserver", "mds", "admin"];
+const WORKER: &str = "worker";
+const ROLES: [&str; 5] = ["gateway", "chunkserver", "mds", "admin", WORKER];
 /// Time between two calls while waiting for hosts, which report each second.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
@@ -23,13 +25,14 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 pub enum HostCommand {
     /// Print for each host the command with which it joins. Its token is a secret, and works once, within an hour
     #[command(
-        after_help = "Examples:\n  spline host add host2 host3\n  spline host add host4 --role mds\n  spline host add guests1 --only gateway\n  spline host add --all                  in a cluster that is still open"
+        after_help = "Examples:\n  spline host add host2 host3\n  spline host add host4 --role mds\n  spline host add host2 --role worker    also for a host that has joined\n  spline host add guests1 --only gateway\n  spline host add --all                  in a cluster that is still open"
     )]
     Add {
         /// Names for the hosts. They need not be known to DNS
         #[arg(required_unless_present = "all", value_name = "NAME")]
         names: Vec<String>,
-        /// A role besides gateway and chunkserver. admin: its admins may change the cluster. mds: it may run a metadata server too
+        /// A role besides gateway and chunkserver. admin: its admins may change the cluster. mds: it may run a metadata server too.
+        /// worker: it may run a worker; a host that has joined keeps its other roles
         #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', value_parser = ROLES)]
         roles: Vec<String>,
         /// Give these roles, separated by commas, and no others
@@ -83,8 +86,21 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
         HostCommand::Add { names, roles, only, all } => {
-            let roles = if roles.is_empty() { only } else { with_usual(&roles) };
-            output.print(&client.add_hosts(names, roles, all).await?, |all| invitations(all))
+            let known = client.hosts().await?.hosts;
+            let wanted =
+                |had: &[String]| if roles.is_empty() { only.clone() } else { with_further(had, &roles) };
+            let mut by_roles = BTreeMap::from_iter(all.then(|| (wanted(&[]), Vec::new())));
+            for name in names {
+                let had = known.iter().find(|host| host.name.eq_ignore_ascii_case(&name));
+                by_roles.entry(wanted(had.map_or(&[], |host| &host.roles))).or_default().push(name);
+            }
+
+            let mut invited = Vec::new();
+            for (roles, names) in by_roles {
+                let all = all && roles == wanted(&[]);
+                invited.extend(client.add_hosts(names, roles, all, &known).await?);
+            }
+            output.print(&invited, |all| invitations(all))
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
         HostCommand::Rm { name, force } => {
@@ -107,8 +123,14 @@ pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow
     }
 }
 
-fn with_usual(further: &[String]) -> Vec<String> {
-    let is_wanted = |role: &&str| USUAL_ROLES.contains(role) || further.iter().any(|other| other == role);
+/// The roles after `--role`. `worker` comes and stays independently of the others, so that no host loses or gains one unnoticed.
+fn with_further(had: &[String], further: &[String]) -> Vec<String> {
+    let has = |roles: &[String], role: &str| roles.iter().any(|other| other == role);
+    let keeps_all = !had.is_empty() && further.iter().all(|role| role == WORKER);
+    let is_wanted = |role: &&str| {
+        has(further, role)
+            || if keeps_all || *role == WORKER { has(had, role) } else { USUAL_ROLES.contains(role) }
+    };
     ROLES.into_iter().filter(is_wanted).map(str::to_owned).collect()
 }
 
@@ -193,4 +215,22 @@ fn row(host: &Host) -> Vec<String> {
         since(host.renewed_unix_ms.map(|then| unix_ms().saturating_sub(then))),
         since(host.heard_ms),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_role_worker_neither_costs_nor_brings_another_role() {
+        let split = |roles: &str| Vec::from_iter(roles.split_terminator(',').map(str::to_owned));
+        for (had, further, wanted) in [
+            ("", "worker", "gateway,chunkserver,worker"),
+            ("gateway,admin", "worker", "gateway,admin,worker"),
+            ("gateway,worker", "admin", "gateway,chunkserver,admin,worker"),
+            ("gateway,mds,admin", "admin", "gateway,chunkserver,admin"),
+        ] {
+            assert_eq!(with_further(&split(had), &split(further)).join(","), wanted);
+        }
+    }
 }

@@ -93,18 +93,25 @@ impl MdsClient {
         Ok(())
     }
 
+    /// `known` are the hosts of the cluster. One that has had a certificate must be told to replace it.
     pub(crate) async fn add_hosts(
         &self,
         names: Vec<String>,
         roles: Vec<String>,
         all: bool,
+        known: &[Host],
     ) -> anyhow::Result<Vec<Invitation>> {
         let request = pb::AddHostsRequest { names, roles, all };
         let reply =
             self.ensure(request, |to, request| async { HostsClient::new(to).add(request).await }).await?;
         let servers = crate::shell::quoted(&reply.mds.join(","));
+        let again = |name: &str| {
+            let has_joined =
+                known.iter().any(|host| host.name == name && host.generation.max(host.lowest_generation) > 0);
+            if has_joined { " --again" } else { "" }
+        };
         let invitation = |pb: pb::HostToken| Invitation {
-            command: format!("spline join {servers} {}", pb.token),
+            command: format!("spline join {servers} {}{}", pb.token, again(&pb.host)),
             host: pb.host,
             token: pb.token,
             roles: pb.roles,

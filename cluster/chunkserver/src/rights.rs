@@ -9,7 +9,7 @@ use spline_wire::Identity;
 use spline_wire::access::{check_id, role_of};
 
 /// The roles that may connect.
-pub const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver];
+pub const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker];
 
 /// What an admitted peer may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,6 +18,8 @@ pub enum Rights {
     All,
     /// Chunk requests.
     Gateway,
+    /// Those of a backup and a flatten: it reads snapshots and fills clones.
+    Worker,
     /// Raft, and a look at a replica to mend or compare its own, in the copysets of which it is a member.
     Chunkserver(ChunkserverId),
 }
@@ -26,7 +28,9 @@ pub enum Rights {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Denial {
     /// The request is one of the other role.
-    #[error("only gateways may read and change chunks, and only chunkservers may speak raft")]
+    #[error(
+        "only gateways may read and change chunks, workers may read snapshots and fill clones, and only chunkservers may speak raft"
+    )]
     WrongRole,
     /// The sender has no replica of the copyset.
     #[error(
@@ -51,7 +55,11 @@ impl Rights {
     /// # Errors
     /// What to tell a peer that is not what it claims.
     pub fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
-        let role = role_of(from);
+        let role = match role_of(from) {
+            // A worker greets as a gateway does.
+            Role::Gateway if !peer.may_act_as(Role::Gateway) && peer.may_act_as(Role::Worker) => Role::Worker,
+            role => role,
+        };
         if !peer.may_act_as(role) {
             trust.refuse(Refusal::WrongRole, peer.address);
             return Err(peer.why_not(role));
@@ -59,6 +67,7 @@ impl Rights {
         let rights = match (peer.host(), role) {
             (None, _) => Self::All,
             (Some(_), Role::Gateway) => Self::Gateway,
+            (Some(_), Role::Worker) => Self::Worker,
             (Some(_), _) => Self::Chunkserver(ChunkserverId::new(from.party.id)),
         };
         rights.hold(trust, peer).map(|()| rights)
@@ -82,7 +91,8 @@ impl Rights {
             Self::Chunkserver(_) if command.op == ChunkOp::Peek => {
                 self.may_take_part(copysets, command.copyset)
             }
-            Self::Chunkserver(_) => Err(Denial::WrongRole),
+            Self::Worker if is_for_workers(command) => Ok(()),
+            Self::Chunkserver(_) | Self::Worker => Err(Denial::WrongRole),
         }
     }
 
@@ -93,11 +103,19 @@ impl Rights {
     pub fn may_take_part(self, copysets: &Copysets, copyset: CopysetId) -> Result<(), Denial> {
         match self {
             Self::All => Ok(()),
-            Self::Gateway => Err(Denial::WrongRole),
+            Self::Gateway | Self::Worker => Err(Denial::WrongRole),
             Self::Chunkserver(id) if copysets.get(copyset).is_some_and(|here| here.is_shared_with(id)) => {
                 Ok(())
             }
             Self::Chunkserver(_) => Err(Denial::ForeignGroup),
         }
+    }
+}
+
+/// Whether a request needs no session, so that it neither fences a guest nor overwrites its data.
+fn is_for_workers(command: &ChunkCommand) -> bool {
+    match command.op {
+        ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes => command.view.snapshot,
+        op => matches!(op, ChunkOp::Fill | ChunkOp::Cover),
     }
 }

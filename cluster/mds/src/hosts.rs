@@ -2,8 +2,8 @@
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the [register](crate::state::hosts), so the next leader carries them
 //! on; [`reports`] belong to a term. `admin` serves operators, `issuing` and `following` serve hosts. `duties` is what a server does
-//! unasked, as `plan` decides. [`keyring`] has the secrets, [`own`] this host's certificate. Locks: the reports come last.
-//! Must never know: generated types, how TLS works.
+//! unasked, as `plan` decides. [`keyring`] has the secrets, [`own`] this host's certificate, [`workers`] the role of workers.
+//! Locks: the reports come last. Must never know: generated types, how TLS works.
 
 mod admin;
 mod duties;
@@ -15,6 +15,7 @@ pub mod own;
 pub mod plan;
 pub mod policy;
 pub mod reports;
+pub mod workers;
 
 pub use admin::Invited;
 pub use following::Orders;

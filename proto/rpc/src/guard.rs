@@ -63,8 +63,9 @@ impl Guard {
         right: &'static Right,
         named: Option<String>,
     ) -> Result<Who, Status> {
-        let (asking, here) = (caller.clone(), self.trust.host());
-        let decide = move || judge::judge(&asking, right).map(|()| asking.who(named, here));
+        let (asking, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
+        let decide =
+            move || judge::judge(&asking, right, policy.as_deref()).map(|()| asking.who(named, here));
         let decided = match caller.is_ordinary() {
             // Looking up users and groups may use the network.
             true => tokio::task::spawn_blocking(decide)

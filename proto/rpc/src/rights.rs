@@ -13,6 +13,10 @@ pub enum Role {
     Admin,
     /// A gateway.
     Gateway,
+    /// A worker.
+    Worker,
+    /// A gateway or a worker.
+    GatewayOrWorker,
     /// A chunkserver.
     Chunkserver,
     /// A metadata server.
@@ -30,6 +34,8 @@ impl Role {
             Self::Reader => "anybody",
             Self::Admin => "admins",
             Self::Gateway => "gateways",
+            Self::Worker => "workers",
+            Self::GatewayOrWorker => "gateways and workers",
             Self::Chunkserver => "chunkservers",
             Self::Mds => "metadata servers",
         }
@@ -68,8 +74,8 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Snapshots/Rollback", Role::Admin, "roll a volume back"),
     right("spline.mds.v1.Snapshots/CreateClone", Role::Admin, "create a clone"),
     right("spline.mds.v1.Eras/Follow", Role::Gateway, "take part in snapshots as a gateway"),
-    right("spline.mds.v1.Eras/OpenSnapshot", Role::Gateway, "open a snapshot as a gateway"),
-    right("spline.mds.v1.Eras/KeepSnapshot", Role::Gateway, "keep a snapshot open as a gateway"),
+    right("spline.mds.v1.Eras/OpenSnapshot", Role::GatewayOrWorker, "open a snapshot for reading"),
+    right("spline.mds.v1.Eras/KeepSnapshot", Role::GatewayOrWorker, "keep a snapshot open for reading"),
     right("spline.mds.v1.Cluster/Status", Role::Reader, "look at the cluster"),
     right("spline.mds.v1.Cluster/Routes", Role::Reader, "look up where data lies"),
     right("spline.mds.v1.Cluster/Remove", Role::Admin, "give up a chunkserver"),
@@ -130,10 +136,10 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Backups/Sweep", Role::Admin, "have a backup store swept"),
     right("spline.mds.v1.Schedules/List", Role::Reader, "list schedules"),
     right("spline.mds.v1.Schedules/Set", Role::Admin, "change a schedule"),
-    right("spline.mds.v1.Workers/Poll", Role::Gateway, "take tasks as a worker"),
-    right("spline.mds.v1.Workers/Finish", Role::Gateway, "end a task as a worker"),
-    right("spline.mds.v1.Workers/Answer", Role::Gateway, "speak for a backup store as a worker"),
-    right("spline.mds.v1.Workers/FindLayer", Role::Gateway, "serve a backup as a worker"),
+    right("spline.mds.v1.Workers/Poll", Role::Worker, "take tasks as a worker"),
+    right("spline.mds.v1.Workers/Finish", Role::Worker, "end a task as a worker"),
+    right("spline.mds.v1.Workers/Answer", Role::Worker, "speak for a backup store as a worker"),
+    right("spline.mds.v1.Workers/FindLayer", Role::Worker, "serve a backup as a worker"),
     right("spline.mds.v1.Activity/Top", Role::Reader, "look at the load of volumes and disks"),
     right("spline.mds.v1.Activity/ReportVolumes", Role::Gateway, "report load as a gateway"),
     right("spline.mds.v1.Activity/ReportDisk", Role::Chunkserver, "report load as a chunkserver"),

@@ -106,6 +106,9 @@ async fn handshake(
         None => io::Error::new(error.kind(), format!("no TLS with {address}: {error}")),
     })?;
     let server = check.shown.get().cloned().ok_or_else(|| io::Error::other(Refusal::Handshake))?;
-    let peer = Peer { address, kind: PeerKind::Certified(server.host.clone()) };
+    let mut host = server.host.clone();
+    // The role may come from the policy, not from the certificate.
+    host.roles.insert(role);
+    let peer = Peer { address, kind: PeerKind::Certified(host) };
     Ok((Stream::tls(tls.into(), here, peer), server))
 }

@@ -1,7 +1,7 @@
 //! What a certificate says of a host: name, generation and roles, and how they are written as DNS names. Pure.
 
-use crate::TrustError;
 use crate::text::serde_as_text;
+use crate::{Policy, TrustError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,7 +16,7 @@ const HOST_SUFFIX: &str = ".host.spline";
 /// What the processes of a host may act as.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Opens volumes, reads and writes chunks. Workers have this role too.
+    /// Opens volumes, reads and writes chunks.
     Gateway,
     /// Keeps replicas.
     Chunkserver,
@@ -24,11 +24,13 @@ pub enum Role {
     Mds,
     /// Makes the calls for people.
     Admin,
+    /// Carries out tasks and speaks for backup stores. Reads snapshots and fills clones.
+    Worker,
 }
 
 impl Role {
     /// All roles.
-    pub const ALL: [Self; 4] = [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin];
+    pub const ALL: [Self; 5] = [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin, Self::Worker];
 
     /// The role as people type it.
     pub const fn as_str(self) -> &'static str {
@@ -37,6 +39,7 @@ impl Role {
             Self::Chunkserver => "chunkserver",
             Self::Mds => "mds",
             Self::Admin => "admin",
+            Self::Worker => "worker",
         }
     }
 
@@ -57,7 +60,9 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, TrustError> {
         let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
         found.ok_or_else(|| {
-            TrustError::Invalid(format!("not a role: {text:?}; use gateway, chunkserver, mds or admin"))
+            TrustError::Invalid(format!(
+                "not a role: {text:?}; use gateway, chunkserver, worker, mds or admin"
+            ))
         })
     }
 }
@@ -150,6 +155,13 @@ impl Host {
     /// Whether it has the role.
     pub fn has(&self, role: Role) -> bool {
         self.roles.contains(&role)
+    }
+
+    /// Whether it has the role, or is a gateway's host that the policy lets run workers.
+    pub fn may_act_as(&self, role: Role, policy: Option<&Policy>) -> bool {
+        let workers = policy.and_then(|policy| policy.workers.as_ref());
+        let is_listed = || self.has(Role::Gateway) && workers.is_none_or(|all| all.contains(&self.name));
+        self.has(role) || (role == Role::Worker && is_listed())
     }
 
     /// The names in its certificate: `7.host2.host.spline`, `gateway.spline`, ….

@@ -1,6 +1,7 @@
 //! What the metadata servers tell every process about whom to accept. Pure.
 //!
 //! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`. Unknown fields are skipped.
+//! From level 4 on the policy also has `"workers"`.
 
 use crate::{Certificate, Fingerprint, Generation, Host, HostName, Network, TrustError};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,9 @@ pub struct Policy {
     pub known: BTreeSet<IpAddr>,
     /// The host of each chunkserver id.
     pub chunkservers: BTreeMap<u32, HostName>,
+    /// The hosts that have the role `worker`, which older certificates do not name. `None` before level 4: `gateway` includes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workers: Option<BTreeSet<HostName>>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -72,7 +72,8 @@ impl Check {
         };
         let verified = verified.map_err(|refusal| self.refuse(refusal))?;
         let host = &self.shown.get_or_init(|| verified).host;
-        if self.role.is_some_and(|role| !host.has(role)) {
+        let policy = if let Anchor::View(view) = &self.anchor { view.policy_of_keys() } else { None };
+        if self.role.is_some_and(|role| !host.may_act_as(role, policy)) {
             return Err(self.refuse(Refusal::WrongRole));
         }
         Ok(())

@@ -38,8 +38,7 @@ impl Chunkservers {
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
-        // Workers have the gateways' role.
-        let role = if command.copyset == CopysetId::WORKERS { Role::Gateway } else { Role::Chunkserver };
+        let role = if command.copyset == CopysetId::WORKERS { Role::Worker } else { Role::Chunkserver };
         let caller = self.caller(to, role);
         let meta = |level| encode_request(command, level);
         let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await?;

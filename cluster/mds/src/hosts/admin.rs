@@ -1,7 +1,7 @@
 //! What operators do: they add and remove hosts, open and close the cluster, and replace the authority.
 
 use super::plan::{Outsider, View};
-use super::{Hosts, internal, log, named};
+use super::{Hosts, internal, log, named, workers};
 use crate::context::{Context, unix_ms};
 use crate::refusal::Refusal;
 use crate::state::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Register, Roles};
@@ -52,7 +52,7 @@ impl Context {
     }
 
     /// Waits until this leader has heard all running processes.
-    async fn settle(&self) {
+    pub(super) async fn settle(&self) {
         let left = self.reports().unsettled_for(Instant::now());
         tokio::time::sleep(left).await;
     }
@@ -106,6 +106,7 @@ impl Hosts {
                 names.len()
             )));
         }
+        context.ledger.peek(|state| workers::check_roles(state, &roles))?;
         context.reports().own.is_inviting = true;
         self.prepare(context).await?;
         while Self::is_too_early(context) {
@@ -132,9 +133,10 @@ impl Hosts {
             let needs_mds = |name: &HostName| {
                 runs_mds(view, name) || outsiders.get(name).is_some_and(|host| host.has_mds)
             };
-            let invite = |(host, Outsider { addresses, has_mds, .. })| {
+            let invite = |(host, Outsider { addresses, has_mds, has_worker, .. })| {
                 let token = Token::generate(issuer).map_err(internal)?;
-                let roles = roles_for(register, &host, &roles, has_mds || needs_mds(&host));
+                let mut roles = roles_for(register, &host, &roles, has_mds || needs_mds(&host));
+                roles.extend((has_worker && workers::is_storable(view.state)).then_some(Role::Worker));
                 let invitation = Invitation {
                     hash: token.secret.hash(),
                     roles,

@@ -2,7 +2,7 @@
 
 use super::issuing::signing;
 use super::reports::{Shown, outward};
-use super::{Certified, Hosts, log};
+use super::{Certified, Hosts, log, workers};
 use crate::Config;
 use crate::context::{Context, unix_ms};
 use crate::state::hosts::{HostCommand, Register};
@@ -15,16 +15,18 @@ use tokio::task::spawn_blocking;
 /// How long a new authority waits for this host's processes to fetch the policy: five of their calls.
 const POLICY_WAIT_MS: u64 = 5000;
 
-/// The trust for a process with this configuration. On loopback it leaves the host's default directory alone, which may belong to
-/// another cluster.
+/// On loopback a server leaves the host's default directory alone, which may belong to another cluster.
+pub(crate) fn uses_trust_dir(config: &Config) -> bool {
+    !config.listen.ip().to_canonical().is_loopback() || config.trust_dir != Path::new(DEFAULT_DIR)
+}
+
+/// The trust for a process with this configuration.
 ///
 /// # Errors
 /// If the host's certificate is damaged.
 pub fn trust_for(config: &Config) -> Result<Trust, TrustError> {
-    let is_used =
-        !config.listen.ip().to_canonical().is_loopback() || config.trust_dir != Path::new(DEFAULT_DIR);
     Trust::open(Settings {
-        dir: is_used.then(|| config.trust_dir.clone()),
+        dir: uses_trust_dir(config).then(|| config.trust_dir.clone()),
         policy_file: None,
         local_tls: config.local_tls,
     })
@@ -103,7 +105,8 @@ impl Hosts {
             let register = state.register();
             ensure!(
                 old.as_ref().is_none_or(|old| register.knows(old.issuer())),
-                "this host has the certificate of another cluster; if data_dir is the right one, empty trust_dir and restart: trust_dir={}",
+                "this host has joined another cluster than that in data_dir. If this server has founded its cluster by mistake, stop it, \
+                 empty data_dir and set join. Only if the host is to leave the other cluster, empty trust_dir and restart: trust_dir={}",
                 dir.path().display()
             );
             // An earlier attempt may have failed to write the file.
@@ -113,11 +116,10 @@ impl Hosts {
             Ok((name.context("another host has this host's name, change it")?, logged.is_some()))
         })?;
         if !is_logged {
-            log(
-                context,
-                HostCommand::Certify(name.clone(), Role::ALL.into(), signing(&authority, &public), address),
-            )
-            .await?;
+            let has_workers = context.ledger.peek(workers::is_storable);
+            let roles = Role::ALL.into_iter().filter(|role| has_workers || *role != Role::Worker).collect();
+            log(context, HostCommand::Certify(name.clone(), roles, signing(&authority, &public), address))
+                .await?;
         }
         let Certified { certificate, policy, .. } = self.sign(context, name, &public, "own")?;
         let (dir, trust, servers) = (dir.clone(), self.trust.clone(), self.servers());

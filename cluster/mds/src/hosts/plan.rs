@@ -2,11 +2,11 @@
 //!
 //! Has no side effects: callers pass the time.
 
-use super::reports::{MEMORY, Report, Reports, outward};
+use super::reports::{MEMORY, Process, Report, Reports, outward};
 use crate::state::MetaState;
 use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain};
 use spline_rpc::hosts::COMMAND;
-use spline_trust::HostName;
+use spline_trust::{HostName, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -34,6 +34,8 @@ pub struct Outsider {
     pub addresses: BTreeSet<IpAddr>,
     /// Whether it runs a metadata server.
     pub has_mds: bool,
+    /// Whether it runs a worker.
+    pub has_worker: bool,
 }
 
 impl View<'_> {
@@ -54,7 +56,7 @@ impl View<'_> {
         self.state.members().servers.values().map(|member| member.address).chain(self.reports.own.address)
     }
 
-    fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         self.reports.unsettled_for(self.now).is_zero()
     }
 
@@ -129,9 +131,26 @@ impl View<'_> {
             let host = report.shown.as_ref().map(|shown| &shown.host).or(report.hostname.as_ref());
             host.map_or_else(|| report.process.to_string(), |host| format!("{} on {host}", report.process))
         };
-        let servers =
-            self.reports.all().map(|(report, _)| report).filter(|report| report.process.kind != COMMAND);
-        servers.filter(|report| report.revision < revision && counts(report)).map(name).collect()
+        let is_older =
+            |report: &&Report| report.process.kind != COMMAND && report.revision < revision && counts(report);
+        let silent = self.reports.silent(self.now).filter(is_older).filter(|report| !self.has_ended(report));
+        let mut servers: Vec<_> = self.reports.live(self.now).filter(is_older).chain(silent).collect();
+        servers.sort_by_key(|report| &report.process);
+        servers.into_iter().map(name).collect()
+    }
+
+    /// Whether a silent process is not to be expected back: it is a server that was removed or has moved, or a gateway or worker whose
+    /// host runs another one.
+    fn has_ended(&self, silent: &Report) -> bool {
+        let Process { kind, listen, from } = &silent.process;
+        if [Role::Chunkserver, Role::Mds].iter().any(|role| role.as_str() == kind) {
+            return self.book().all(|(address, _)| Some(address) != *listen);
+        }
+        let is_beside = |other: &Report| match (&other.shown, &silent.shown) {
+            (Some(other), Some(silent)) => other.host == silent.host,
+            _ => other.process.from == *from,
+        };
+        self.reports.live(self.now).any(|other| other.process.kind == *kind && is_beside(other))
     }
 
     /// Metadata servers on other hosts that speak plain text, and could not go on with `next`.
@@ -155,7 +174,7 @@ impl View<'_> {
         for (hostname, addresses) in
             told.chain(self.servers().map(|(address, _)| (None, BTreeSet::from([address]))))
         {
-            let mut host = Outsider { hostname, addresses, has_mds: false };
+            let mut host = Outsider { hostname, addresses, ..Outsider::default() };
             for same in
                 all.extract_if(.., |other| !other.addresses.is_disjoint(&host.addresses)).collect::<Vec<_>>()
             {
@@ -168,6 +187,12 @@ impl View<'_> {
         }
         let joined = self.state.register().addresses();
         all.retain(|host| !host.addresses.is_empty() && host.addresses.is_disjoint(&joined));
+        let bare = self.reports.all().map(|(report, _)| report).filter(|report| report.shown.is_none());
+        let workers: BTreeSet<_> = bare
+            .filter(|report| report.process.is_worker())
+            .flat_map(|report| report.process.addresses())
+            .collect();
+        all.iter_mut().for_each(|host| host.has_worker = !host.addresses.is_disjoint(&workers));
         all.sort_by(|one, other| one.addresses.cmp(&other.addresses));
         all
     }
@@ -263,6 +288,7 @@ pub fn due(
         .chain(view.readiness())
         .chain(register.plain.until_ms.filter(|until| *until <= now_ms).map(HostCommand::Expire))
         .chain(view.next_phase())
+        .chain(view.worker_role())
         .chain(is_merged.then_some(HostCommand::Merged))
         .collect()
 }

@@ -2,7 +2,7 @@
 
 use crate::state::MetaState;
 use crate::state::hosts::Later;
-use spline_trust::{HostDir, Plain, Policy};
+use spline_trust::{HostDir, Plain, Policy, Role};
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,6 +18,7 @@ const OWNERS_MAX: usize = 50_000;
 pub fn of(state: &MetaState) -> Policy {
     let register = state.register();
     let until = register.plain.until_ms.map(|until| until.div_ceil(1000));
+    let workers = register.joined().filter(|(_, row)| row.roles.contains(&Role::Worker));
     Policy {
         cluster: state.cluster().to_owned(),
         revision: register.revision,
@@ -27,6 +28,7 @@ pub fn of(state: &MetaState) -> Policy {
         not_ready: register.not_ready.clone(),
         known: register.addresses(),
         chunkservers: register.owners.clone(),
+        workers: register.has_worker_role.then(|| workers.map(|(name, _)| name.clone()).collect()),
     }
 }
 

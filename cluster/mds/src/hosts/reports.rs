@@ -102,6 +102,11 @@ pub struct Reports {
 }
 
 impl Process {
+    /// Whether it is a worker.
+    pub fn is_worker(&self) -> bool {
+        self.kind == "worker"
+    }
+
     /// The addresses of its host that other hosts see.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.from.into_iter().chain(self.listen.map(|listen| listen.ip())).filter_map(outward)
@@ -185,6 +190,11 @@ impl Reports {
     /// The reports of running processes.
     pub fn live(&self, now: Instant) -> impl Iterator<Item = &Report> {
         self.all().filter(move |(_, at)| now < *at + LIVE).map(|(report, _)| report)
+    }
+
+    /// The last reports of processes that have fallen silent.
+    pub fn silent(&self, now: Instant) -> impl Iterator<Item = &Report> {
+        self.all().filter(move |(_, at)| now >= *at + LIVE).map(|(report, _)| report)
     }
 
     /// The reports of running processes that have a certificate, by host.

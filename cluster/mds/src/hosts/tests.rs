@@ -2,6 +2,7 @@
 
 mod closing;
 mod restoring;
+mod workers;
 
 use super::following::{Standing, standing};
 use super::plan::{self, View};
@@ -200,6 +201,19 @@ fn a_token_is_good_for_one_key_and_one_hour() {
     refused(lab.join(token, 2), "unknown");
     lab.pass(1);
     refused(lab.join(late, 3), "expired");
+}
+
+#[test]
+fn a_join_whose_answer_was_lost_is_repeated_after_the_end_of_the_token_but_only_with_its_key() {
+    let mut lab = Lab::with(&[]);
+    let token = lab.invite(2);
+    let joined = |lab: &Lab, key| lab.state.register().joined_with(token, &lab.signing(key).key?).cloned();
+    assert_eq!(joined(&lab, 2), None);
+    lab.join(token, 2).expect("joins");
+    lab.pass(DAY);
+    assert_eq!([joined(&lab, 2), joined(&lab, 9)], [Some(name(2)), None]);
+    lab.must(HostCommand::Remove(name(2)));
+    assert_eq!(joined(&lab, 2), None);
 }
 
 #[test]

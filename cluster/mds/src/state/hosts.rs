@@ -47,6 +47,9 @@ pub struct Register {
     pub floor: u64,
     /// Set from a restore until the next replacement: there may be good certificates of which the register knows nothing.
     pub restored: Option<Restored>,
+    /// `worker` is a role of its own, which `gateway` no longer includes. Not before version 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_worker_role: bool,
 }
 
 /// An authority, without its key.
@@ -72,7 +75,7 @@ pub struct Plain {
 /// A host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRow {
-    /// The roles in its certificate.
+    /// The roles in its certificate, and `worker` if it has got that with level 4.
     pub roles: Roles,
     /// No higher generation was issued.
     pub issued: Generation,
@@ -229,6 +232,15 @@ impl Register {
                 || is_replaced
                 || now_ms.abs_diff(signing.at_ms) >= KEY_LIFE_MS
         })
+    }
+
+    /// The host that has joined with the token of this hash and this key, and has no newer certificate.
+    pub fn joined_with(&self, hash: SecretHash, key: &PublicKey) -> Option<&HostName> {
+        let has = |row: &HostRow| {
+            row.invitation.as_ref().is_some_and(|invitation| invitation.hash == hash && invitation.is_used)
+                && row.current.as_ref().is_some_and(|current| current.is_for(key))
+        };
+        self.hosts.iter().find_map(|(name, row)| has(row).then_some(name))
     }
 
     /// The host that may join with the token of this hash, and this key.

@@ -6,11 +6,11 @@
 use crate::caller::{ADMINS, Caller, name_of};
 use crate::rights::{Right, Role};
 use nix::unistd::Group;
-use spline_trust::Role as HostRole;
+use spline_trust::{Policy, Role as HostRole};
 use tonic::{Code, Status};
 
 /// May block if the caller [is an ordinary user](Caller::is_ordinary).
-pub(super) fn judge(caller: &Caller, right: &Right) -> Result<(), Status> {
+pub(super) fn judge(caller: &Caller, right: &Right, policy: Option<&Policy>) -> Result<(), Status> {
     let code = if right.role == Role::Admin { Code::PermissionDenied } else { Code::Unavailable };
     let refuse = |who: String, remedy: String| {
         Err(Status::new(code, format!("{who} may not {}: {remedy}", right.does)))
@@ -25,8 +25,9 @@ pub(super) fn judge(caller: &Caller, right: &Right) -> Result<(), Status> {
             address.to_string(),
             "it shows no certificate of this cluster; if its host has joined, use sudo, else see spline host add".into(),
         ),
+        (Caller::Certified(host, _), Role::GatewayOrWorker) if host.has(HostRole::Worker) => Ok(()),
         (Caller::Certified(host, _), role) => match of_host(role) {
-            Some(role) if !host.has(role) => refuse(
+            Some(role) if !host.may_act_as(role, policy) => refuse(
                 format!("host {}", host.name),
                 format!("it lacks the role {role}; use another host, or see spline host add --role"),
             ),
@@ -46,7 +47,8 @@ const fn of_host(role: Role) -> Option<HostRole> {
     match role {
         Role::Joiner | Role::Reader | Role::Server => None,
         Role::Admin => Some(HostRole::Admin),
-        Role::Gateway => Some(HostRole::Gateway),
+        Role::Gateway | Role::GatewayOrWorker => Some(HostRole::Gateway),
+        Role::Worker => Some(HostRole::Worker),
         Role::Chunkserver => Some(HostRole::Chunkserver),
         Role::Mds => Some(HostRole::Mds),
     }
@@ -71,7 +73,7 @@ mod tests {
 
     fn judged(uid: u32, call: &str) -> Status {
         let caller = Caller::User { uid, groups: Vec::new() };
-        judge(&caller, rights::of(call).expect("a call")).expect_err("refused")
+        judge(&caller, rights::of(call).expect("a call"), None).expect_err("refused")
     }
 
     #[test]
@@ -88,12 +90,33 @@ mod tests {
     }
 
     #[test]
+    fn a_host_of_gateways_acts_as_a_worker_until_the_policy_names_the_workers() {
+        let name = |text: &str| text.parse().expect("a name");
+        let lists = |host| Policy { workers: Some([name(host)].into()), ..Policy::default() };
+        let of_workers = rights::RIGHTS.iter().filter(|right| right.call.contains(".Workers/"));
+        for right in of_workers {
+            let may = |role| {
+                let host = spline_trust::Host {
+                    name: name("a"),
+                    generation: Default::default(),
+                    roles: [role].into(),
+                };
+                let caller = Caller::Certified(host, [192, 0, 2, 1].into());
+                [Policy::default(), lists("a"), lists("b")]
+                    .map(|policy| judge(&caller, right, Some(&policy)).is_ok())
+            };
+            assert_eq!(may(HostRole::Gateway), [true, true, false], "{right:?}");
+            assert_eq!(may(HostRole::Worker), [true; 3], "{right:?}");
+            assert_eq!(may(HostRole::Chunkserver), [false; 3], "{right:?}");
+        }
+    }
+
+    #[test]
     fn no_refusal_of_a_process_becomes_an_error_of_a_guest() {
-        for right in
-            rights::RIGHTS.iter().filter(|right| matches!(right.role, Role::Gateway | Role::Chunkserver))
-        {
+        let of_processes = [Role::Gateway, Role::Chunkserver, Role::Worker, Role::GatewayOrWorker];
+        for right in rights::RIGHTS.iter().filter(|right| of_processes.contains(&right.role)) {
             for caller in [Caller::User { uid: 54_321, groups: Vec::new() }, Caller::Unknown] {
-                let refused = judge(&caller, right).expect_err("refused");
+                let refused = judge(&caller, right, None).expect_err("refused");
                 assert_eq!(refused.code(), Code::Unavailable, "{right:?}");
             }
         }

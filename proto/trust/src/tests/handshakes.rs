@@ -21,7 +21,7 @@ async fn both_sides_learn_host_and_roles() {
     let (made, accepted) = client.call(&mut server).await;
     assert_eq!(made.peer().host(), Some(&host("server", 1, Role::Mds)));
     assert_eq!(accepted.peer().host(), Some(&host("client", 1, Role::Gateway)));
-    assert_eq!(Role::ALL.map(|role| accepted.peer().may_act_as(role)), [true, false, false, false]);
+    assert_eq!(Role::ALL.map(|role| accepted.peer().may_act_as(role)), [true, false, false, false, false]);
 }
 
 #[tokio::test]
@@ -191,4 +191,32 @@ async fn a_join_reaches_only_a_metadata_server_of_the_tokens_authority() {
     let (listener, address) = listener().await;
     let serving = async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await?.0).await };
     says(tokio::join!(connect_to_join(address, &token), soon(serving)).0, "the token, which was not sent");
+}
+
+#[tokio::test]
+async fn a_host_of_gateways_is_taken_for_a_worker_only_while_the_policy_allows_it() {
+    let (authority, client, mut server) = cluster().await;
+    server.join(&authority, &host("server", 2, Role::Gateway));
+    let policy = |revision, name: &str| Policy {
+        workers: Some([name.parse().unwrap()].into()),
+        ..closed(revision, &[&authority])
+    };
+    let address = server.address;
+    let calls = async |server: &mut Node| {
+        let calling = async {
+            let mut stream = client.trust.connect(address, Role::Worker).await.unwrap();
+            send(&mut stream, 7).await;
+            stream
+        };
+        assert!(tokio::join!(calling, soon(server.gate.accept())).0.peer().may_act_as(Role::Worker));
+    };
+
+    client.trust.apply(closed(1, &[&authority])).unwrap();
+    calls(&mut server).await;
+    client.trust.apply(policy(2, "server")).unwrap();
+    calls(&mut server).await;
+    client.trust.apply(policy(3, "other")).unwrap();
+    client.fails_to_call(&mut server, Role::Worker, "not accepted as worker").await;
+    server.join(&authority, &host("server", 3, Role::Worker));
+    calls(&mut server).await;
 }

@@ -144,14 +144,19 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
     let carried_out = || stage.cluster.metric(0, "spline_chunkserver_requests_total");
     let before = carried_out()?;
     let of_gateways = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard].map(|op| (&member, op, "wrong_role"));
-    for (who, op, reason) in of_gateways.into_iter().chain([(&outsider, ChunkOp::Peek, "foreign_group")]) {
+    let worker = (stage.trust("worker")?, 0);
+    let of_sessions = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard, ChunkOp::Peek]
+        .map(|op| (&worker, op, "wrong_role"));
+    for (who, op, reason) in
+        of_gateways.into_iter().chain(of_sessions).chain([(&outsider, ChunkOp::Peek, "foreign_group")])
+    {
         server.counts(DENIED, reason, || {
             ensure!(result(who, op)? == Err(Fault::Unavailable(Unavailable::NotLeader)), "{op:?}");
             Ok(())
         })?;
     }
     ensure!(before > 0.0 && carried_out()? <= before, "a refused request has reached the replica");
-    for (who, reason) in [(&gateway, "wrong_role"), (&outsider, "foreign_group")] {
+    for (who, reason) in [(&gateway, "wrong_role"), (&worker, "wrong_role"), (&outsider, "foreign_group")] {
         let said = raft(who)?;
         ensure!(said.contains("not known as a member"), "{said}");
         server.counts(DENIED, reason, || ask(who, beat(copyset, server.id)).map(drop))?;
@@ -181,15 +186,15 @@ fn removed_host(stage: &mut Stage, servers: [Server; 2]) -> Result<()> {
 fn a_guest_gets_no_error_from_refusals_and_new_replicas() -> Result<()> {
     Stage::play(|stage| {
         let (_export, load) = stage.load()?;
-        let config = keys_change(stage, &load)?;
-        backup_is_read(&stage.cluster, &config)?;
+        keys_change(stage, &load)?;
+        backup_is_read(stage)?;
         replicas_change(stage, &load)?;
         load.finish().map(drop)
     })
 }
 
-/// The gateway's host is removed and joins again. Returns the lines for its configs.
-fn keys_change(stage: &Stage, load: &Workload) -> Result<String> {
+/// The gateway's host is removed and joins again.
+fn keys_change(stage: &Stage, load: &Workload) -> Result<()> {
     let Stage { cluster, keys } = stage;
     for _ in 1..rounds(1) {
         let broken = || cluster.metric_of_all("spline_raft_links_broken");
@@ -204,14 +209,23 @@ fn keys_change(stage: &Stage, load: &Workload) -> Result<String> {
     stage.chunkserver(0)?.counts("spline_connections_refused", "revoked", || {
         cluster.spline(&["host", "rm", "gateway"]).map(drop)
     })?;
-    let config = keys.join(cluster, "gateway", "gateway")?;
+    keys.join(cluster, "gateway", "gateway")?;
     load.wait_for_progress(PROGRESS)?;
-    Ok(config)
+    Ok(())
 }
 
-/// The gateway reads from a worker whose host has no role but that of gateways.
-fn backup_is_read(cluster: &Cluster, config: &str) -> Result<()> {
-    let _worker = cluster.start_worker(config)?;
+/// A worker is refused on a host of gateways. With no role but its own it makes a backup, serves it to the gateway, and flattens.
+fn backup_is_read(Stage { cluster, keys }: &Stage) -> Result<()> {
+    let config = keys.join(cluster, "backups", "gateway")?;
+    let mut refused = cluster.start_worker(&config)?;
+    wait_until("the worker to be refused, and a warning", RECOVERY_LIMIT, || {
+        let status = cluster.spline(&["cluster", "status"])?.to_string();
+        let is_told = status.contains("spline host add backups --role worker");
+        Ok((is_told && refused.log()?.contains("it lacks the role worker")).then_some(()))
+    })?;
+    refused.kill9()?;
+
+    let _worker = cluster.start_worker(&keys.join(cluster, "backups", "worker")?)?;
     let io = |volume, kind, data: &[u8]| {
         let export = cluster.export(volume, false)?;
         nbd::Connection::open(&export.socket, volume, RECOVERY_LIMIT)?.succeed(kind, 0, 4096, data)
@@ -221,6 +235,8 @@ fn backup_is_read(cluster: &Cluster, config: &str) -> Result<()> {
     cluster.add_store("store")?;
     let backup = cluster.spline(&["backup", "create", "small"])?;
     cluster.spline(&["backup", "restore", backup["id"].as_str().context("no id")?, "copy", "--lazy"])?;
+    ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);
+    cluster.spline(&["flatten", "copy"])?;
     ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);
     Ok(())
 }
@@ -257,13 +273,13 @@ mod system {
             Stage::play(|stage| {
                 stage.add_fourth()?;
                 // A caller without a certificate only talks to hosts that have the role mds.
-                let config = stage.keys.join(&stage.cluster, "worker", "gateway,mds")?;
+                let config = stage.keys.join(&stage.cluster, "worker", "worker,mds")?;
                 let process = stage
                     .cluster
                     .start_worker(&format!("{config}metrics_listen = \"{}\"\n", ports::free(1)?[0]))?;
                 let worker = Server::of(
                     &stage.cluster.dir().join(format!("{}.toml", process.name())),
-                    Role::Gateway,
+                    Role::Worker,
                     0,
                 )?;
                 let servers = [stage.chunkserver(0)?, worker];

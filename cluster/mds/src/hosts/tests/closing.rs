@@ -63,9 +63,44 @@ fn an_opening_is_for_its_networks_and_its_time() {
     assert_eq!((lab.warning("open"), not_ready(&lab)), (String::new(), vec![]));
 }
 
+fn register_chunkserver(lab: &mut Lab, host: u8) {
+    let command = Command::RegisterChunkserver {
+        store_uuid: format!("store{host}"),
+        address: format!("{}:6800", ip(host)),
+        zone: "z".into(),
+        election_max_ms: 1000,
+        replaces: None,
+        now_ms: 1,
+    };
+    lab.state.apply(&command).expect("registers");
+}
+
+#[test]
+fn a_change_does_not_wait_for_removed_servers_or_former_addresses() {
+    let mut lab = Lab::with(&[1, 2, 3, 4, 9]);
+    register_chunkserver(&mut lab, 1);
+    register_chunkserver(&mut lab, 2);
+    for (host, kind) in [(1, "chunkserver"), (2, "chunkserver"), (3, "worker"), (4, "worker")] {
+        lab.hear(host, kind, 1);
+    }
+    lab.state
+        .apply(&Command::LoseChunkserver { chunkserver: spline_types::ChunkserverId::new(1) })
+        .expect("is lost");
+    lab.must(HostCommand::Remove(name(9)));
+    let behind = |lab: &Lab| lab.view().behind(lab.state.register().revision);
+    assert_eq!(behind(&lab).len(), 4, "a removed server that runs has a port too");
+
+    lab.pass(5);
+    let mut moved = lab.report(3, "worker", 1);
+    moved.process.listen = Some((ip(3), 6721).into());
+    lab.reports.note(moved, lab.now);
+    assert_eq!(behind(&lab), ["chunkserver 10.0.0.2:6800 on host2", "worker 10.0.0.4:6800 on host4"]);
+}
+
 #[test]
 fn a_change_waits_for_all_servers_that_it_does_not_shut_out() {
     let mut lab = open();
+    register_chunkserver(&mut lab, 1);
     lab.admit(2);
     for (host, kind, generation) in
         [(1, "chunkserver", 1), (1, "spline", 1), (2, "gateway", 1), (3, "gateway", 0)]

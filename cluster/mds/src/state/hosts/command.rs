@@ -9,7 +9,7 @@ use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::rows::Key;
 use serde::{Deserialize, Serialize};
-use spline_trust::{Certificate, Fingerprint, Generation, HostName, SecretHash};
+use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretHash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -62,6 +62,8 @@ pub enum HostCommand {
     Skip(u64),
     /// No more policies are merged.
     Merged,
+    /// Makes `worker` a role of its own, and gives it to these hosts. Does nothing if it is one. Not before version 7.
+    WorkerRole(BTreeSet<HostName>),
 }
 
 impl MetaState {
@@ -71,7 +73,7 @@ impl MetaState {
         if let HostCommand::Join(hash, signing, Some(from)) = command
             && self.members().is_at(*from)
             && let Ok(name) = register.invited(*hash, signing.key.as_ref(), signing.at_ms)
-            && register.hosts.get(name).is_some_and(|row| !row.roles.contains(&spline_trust::Role::Mds))
+            && register.hosts.get(name).is_some_and(|row| !row.roles.contains(&Role::Mds))
         {
             return Err(Refusal::precondition(format!(
                 "this host runs a metadata server, which the others would refuse: get a token with spline host add {name} --role mds"
@@ -167,6 +169,19 @@ impl Register {
             HostCommand::Merge(later) => self.merge(later)?,
             HostCommand::Skip(revision) => self.skip(*revision),
             HostCommand::Merged => self.restored.iter_mut().for_each(|restored| restored.is_merging = false),
+            HostCommand::WorkerRole(_) if self.has_worker_role => {}
+            HostCommand::WorkerRole(names) => {
+                self.has_worker_role = true;
+                for (_, row) in self.hosts.iter_mut().filter(|(name, _)| names.contains(*name)) {
+                    row.roles.insert(Role::Worker);
+                    // A token that was made for a gateway's host was meant for its worker too.
+                    if let Some(token) =
+                        row.invitation.as_mut().filter(|token| token.roles.contains(&Role::Gateway))
+                    {
+                        token.roles.insert(Role::Worker);
+                    }
+                }
+            }
         }
         Ok(())
     }

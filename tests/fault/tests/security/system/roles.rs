@@ -8,7 +8,7 @@ mod site;
 use anyhow::{Context, ensure};
 use site::{LIMIT, MEMBER, ORDINARY, ROOT, Server, Site, plain, with};
 use spline_harness::{metrics, wait_until};
-use spline_rpc::mds::{self as pb, volumes_client::VolumesClient};
+use spline_rpc::mds::{self as pb, cluster_client::ClusterClient, volumes_client::VolumesClient};
 use spline_rpc::rights::{RIGHTS, Right, Role as Needs};
 use spline_rpc::{channel, raw};
 use spline_trust::{Role, Trust};
@@ -41,6 +41,7 @@ impl Caller {
         match (self.label, needs) {
             ("user", Needs::Admin) => "use sudo, or join group spline-admin".into(),
             ("user", _) => "start it as user root".into(),
+            ("host", Needs::GatewayOrWorker) => "it lacks the role gateway".into(),
             ("host", _) => format!("it lacks the role {needs:?}").to_lowercase(),
             _ => "it shows no certificate of this cluster".into(),
         }
@@ -112,7 +113,16 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
     let gateway = site.gateway(0, "first", &mds)?;
     let servers = [(&mds, OF_MDS), (&gateway, OF_GATEWAY)];
     assert!(RIGHTS.iter().all(|right| servers.iter().any(|(_, prefix)| right.call.starts_with(prefix))));
-    let all = [Needs::Reader, Needs::Admin, Needs::Gateway, Needs::Chunkserver, Needs::Mds, Needs::Server];
+    let all = [
+        Needs::Reader,
+        Needs::Admin,
+        Needs::Gateway,
+        Needs::Worker,
+        Needs::GatewayOrWorker,
+        Needs::Chunkserver,
+        Needs::Mds,
+        Needs::Server,
+    ];
     for user in [
         Caller::user(ORDINARY, "nobody", &all[..1]),
         Caller::user(MEMBER, "daemon", &all[..2]),
@@ -126,8 +136,15 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
     let log = mds.process.log()?;
     assert!(log.contains("call refused") && log.contains("user nobody may not create a volume"), "{log}");
 
+    wait_until("the newest level", LIMIT, || {
+        site.run(0, ROOT, async || {
+            let mut cluster = ClusterClient::new(plain(&mds.socket).await?);
+            Ok(Some(cluster.upgrade(pb::UpgradeClusterRequest::default()).await?.into_inner()))
+        })
+    })?;
     for (role, needs) in [
         (Role::Gateway, Needs::Gateway),
+        (Role::Worker, Needs::Worker),
         (Role::Chunkserver, Needs::Chunkserver),
         (Role::Mds, Needs::Mds),
         (Role::Admin, Needs::Admin),
@@ -136,6 +153,7 @@ fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
         let mut may = vec![Needs::Reader, Needs::Server, needs];
         // A host with the authority's key gets this role too.
         may.extend((role == Role::Mds).then_some(Needs::Admin));
+        may.extend([Role::Gateway, Role::Worker].contains(&role).then_some(Needs::GatewayOrWorker));
         let host = Caller { host: 1, uid: ROOT, may, name: format!("host {role}"), label: "host" };
         for to in servers {
             host.tries(&site, to, async || with(&trust, &to.0.port.to_string()).await)?;
