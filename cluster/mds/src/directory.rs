@@ -4,6 +4,7 @@
 
 use crate::command::Command;
 use crate::config::Config;
+use crate::hosts::own::uses_trust_dir;
 use crate::ledger::Ledger;
 use crate::machine::Machine;
 use crate::members::identity::{self, Identity, random_id};
@@ -17,6 +18,7 @@ use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
 use spline_rpc::leader::Failure;
+use spline_trust::{Credentials, HostDir, Role};
 use spline_types::Level;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -92,7 +94,7 @@ pub(crate) async fn open(
     let mut raft = RaftConfig::new(dir.join("raft"), node.host());
     [raft.heartbeat, raft.election_min, raft.election_max] = TIMES;
     raft.identity = identity.on_the_wire();
-    raft.peer_role = spline_trust::Role::Mds;
+    raft.peer_role = Role::Mds;
     raft.checkpoint_log_bytes = CHECKPOINT_LOG_BYTES;
     raft.wal.segment_bytes = LOG_SEGMENT_BYTES;
     raft.wal.spare_segments = 1;
@@ -179,11 +181,42 @@ async fn identify(
             tokio::time::sleep(JOIN_PAUSE).await;
         }
     } else {
+        if cluster.is_empty() {
+            may_found(config, address)?;
+        }
         identity.id = Some(MemberId::FIRST);
         identity.cluster = if cluster.is_empty() { random_id() } else { cluster };
     }
     identity.save(&config.data_dir)?;
     Ok(identity)
+}
+
+/// Refuses to found a second cluster on a host that has joined one: `spline` on this host would talk to the new one.
+fn may_found(config: &Config, address: SocketAddr) -> anyhow::Result<()> {
+    let dir = HostDir::new(&config.trust_dir);
+    let takes_socket = config.admin_socket == Config::default().admin_socket;
+    let own = if uses_trust_dir(config) || takes_socket { dir.load().ok().flatten() } else { None };
+    let Some(host) = own.as_ref().map(Credentials::host) else { return Ok(()) };
+
+    let others: Vec<String> =
+        dir.servers().into_iter().filter(|other| *other != address.to_string()).collect();
+    let join = match (others.is_empty(), host.has(Role::Mds)) {
+        (true, _) => "if other metadata servers run, set join".to_owned(),
+        (false, true) => format!("to add this server, set join = {others:?}"),
+        (false, false) => {
+            format!(
+                "to add this server, run spline host add {} --role mds and its line here, and set join = {others:?}",
+                host.name
+            )
+        }
+    };
+    bail!(
+        "data_dir is empty and join is not set, but this host belongs to a cluster, so no second one is founded: {join}; if the \
+         metadata is lost, run spline-mds restore; only to give that cluster up, empty trust_dir: host={} data_dir={} trust_dir={}",
+        host.name,
+        config.data_dir.display(),
+        dir.path().display()
+    )
 }
 
 /// Waits until this node leads the group and has applied everything that was ever acknowledged.
@@ -205,6 +238,30 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use crate::restore::{Source, restore};
+
+    #[tokio::test]
+    async fn no_second_cluster_is_founded_on_a_host_that_has_joined() {
+        let dir = tempfile::tempdir().expect("directory");
+        let config = Config {
+            data_dir: dir.path().join("mds"),
+            trust_dir: dir.path().join("trust"),
+            listen: ([127, 0, 0, 1], 0).into(),
+            admin_socket: "".into(),
+            ..Config::default()
+        };
+        let name = "two".parse().expect("a name");
+        let host = spline_trust::Host { name, generation: Default::default(), roles: [Role::Gateway].into() };
+        let own = spline_trust::Authority::generate().and_then(|authority| authority.credentials(&host));
+        let trust = HostDir::new(&config.trust_dir);
+        trust.store(&own.expect("made")).expect("stored");
+        trust.set_servers(&["one:6700".into()]).expect("stored");
+
+        let refused =
+            crate::Mds::start(config.clone(), &mut Registry::default()).await.err().expect("does not start");
+        let remedy = r#"spline host add two --role mds and its line here, and set join = ["one:6700"]"#;
+        assert!(refused.to_string().contains(remedy), "{refused:#}");
+        assert!(Identity::load(&config.data_dir).expect("reads").is_none(), "it can still join");
+    }
 
     #[tokio::test]
     async fn no_server_starts_while_a_restore_runs() {
