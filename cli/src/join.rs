@@ -20,12 +20,13 @@ const LOCK_EVERY: Duration = Duration::from_millis(50);
 /// Which cluster to join.
 #[derive(Debug, clap::Args)]
 pub struct Join {
-    /// A metadata server as HOST:PORT, or several, separated by commas
+    /// A metadata server as HOST:PORT, or several, separated by commas. Host names are kept, and looked up again later
     address: String,
     /// The token, or - to read it from standard input
     token: String,
     /// Replace the certificate that this host has: after `host rm`, for other roles, or for another cluster
-    #[arg(long)]
+    // Scripts may append it to a line of `host add` that has it.
+    #[arg(long, overrides_with = "again")]
     again: bool,
 }
 

@@ -7,8 +7,12 @@ use crate::args::{GATEWAY_ADMIN, Global, MDS, RUNTIME_DIR};
 use crate::mds::ADMIN_VARIABLE;
 use spline_process::environment::variable;
 use spline_trust::{HostDir, Settings, Trust};
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
+use std::time::Duration;
+
+/// Longest wait for the addresses of a name. A resolver that works needs far less.
+const RESOLVE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Returns the addresses, in the order in which to try them.
 pub(crate) fn prepare(global: &Global) -> anyhow::Result<Vec<String>> {
@@ -57,8 +61,16 @@ impl Ways {
     }
 
     fn is_joined(&self, address: &str) -> bool {
-        address.to_socket_addrs().into_iter().flatten().any(|found| self.joined.contains(&found.to_string()))
+        let is_recorded = |address: String| self.joined.contains(&address);
+        is_recorded(address.to_owned()) || resolve(address).iter().map(ToString::to_string).any(is_recorded)
     }
+}
+
+/// The addresses of a name; none if the resolver hangs.
+fn resolve(name: &str) -> Vec<SocketAddr> {
+    let ((sender, receiver), name) = (std::sync::mpsc::channel(), name.to_owned());
+    std::thread::spawn(move || sender.send(name.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>()));
+    receiver.recv_timeout(RESOLVE_LIMIT).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -79,5 +91,6 @@ mod tests {
         assert_eq!(order(&[own], true, &[own]), [own]);
         assert_eq!(order(&[own], false, &[own]), ["/m", "/g", own]);
         assert_eq!(order(&[own], false, &[other]), [other]);
+        assert_eq!(order(&["localhost:1"], false, &["localhost:1"]), ["/m", "/g", "localhost:1"]);
     }
 }

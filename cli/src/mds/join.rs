@@ -39,12 +39,16 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
     }
     let request =
         pb::JoinHostRequest { token: token.to_string(), public_key: key.public().as_bytes().to_vec() };
-    let begun = Instant::now();
+    let (begun, mut may_be_used) = (Instant::now(), false);
     loop {
         let (mut left, mut tried, mut may_pass) = (given.clone(), BTreeMap::new(), false);
         while let Some(address) = left.pop_front() {
-            let why = match tokio::time::timeout(SERVER_LIMIT, ask(address, token, request.clone())).await {
-                Ok(Ok(Ok(answer))) => return joined(answer, address, key),
+            let mut is_sent = false;
+            let asked =
+                tokio::time::timeout(SERVER_LIMIT, ask(address, token, request.clone(), &mut is_sent)).await;
+            may_be_used |= is_sent;
+            let why = match asked {
+                Ok(Ok(Ok(answer))) => return joined(answer, addresses, address, key),
                 Ok(Ok(Err(status))) if is_passing(&status) || status.code() == Code::ResourceExhausted => {
                     may_pass = true;
                     left.extend(
@@ -56,6 +60,10 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
                 }
                 Ok(Ok(Err(status))) => bail!(cause_of(&status)),
                 Ok(Err(error)) => format!("{error:#}"),
+                Err(_) if is_sent => {
+                    may_pass = true;
+                    format!("the server has not answered within {} s", SERVER_LIMIT.as_secs())
+                }
                 Err(_) => {
                     format!("no answer within {} s, a firewall may drop the packets", SERVER_LIMIT.as_secs())
                 }
@@ -65,28 +73,40 @@ pub(crate) async fn join(addresses: &str, token: &Token, key: HostKey) -> anyhow
         }
         ensure!(
             may_pass && begun.elapsed() < JOIN_LIMIT,
-            "can not join: {}",
+            "can not join{}: {}",
+            if may_be_used {
+                " yet; repeat this command on this host, for which the token stays good"
+            } else {
+                ""
+            },
             Vec::from_iter(tried.into_values()).join("; ")
         );
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// The outer error says that no server of the token's cluster was reached.
+/// The outer error says that no server of the token's cluster was reached. `is_sent` is set once one may get the token.
 async fn ask(
     address: SocketAddr,
     token: &Token,
     request: pb::JoinHostRequest,
+    is_sent: &mut bool,
 ) -> anyhow::Result<Result<pb::HostCertificate, Status>> {
     let stream = match spline_trust::connect_to_join(address, token).await {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => bail!(service::NOBODY_LISTENS),
         made => made?,
     };
     let mut client = HostsClient::new(spline_rpc::channel::over(stream).await?);
+    *is_sent = true;
     Ok(client.join(request).await.map(tonic::Response::into_inner))
 }
 
-fn joined(answer: pb::HostCertificate, from: SocketAddr, key: HostKey) -> anyhow::Result<Joined> {
+fn joined(
+    answer: pb::HostCertificate,
+    typed: &str,
+    from: SocketAddr,
+    key: HostKey,
+) -> anyhow::Result<Joined> {
     let read = |pem: &Vec<u8>| String::from_utf8_lossy(pem).parse::<Certificate>();
     let credentials = Credentials::new(
         key,
@@ -97,7 +117,8 @@ fn joined(answer: pb::HostCertificate, from: SocketAddr, key: HostKey) -> anyhow
     let is_further = |other: &String| {
         other.parse::<SocketAddr>().is_ok_and(|other| other != from && !other.ip().is_unspecified())
     };
-    let servers =
-        std::iter::once(from.to_string()).chain(answer.mds.into_iter().filter(is_further)).collect();
+    // Names still lead to the cluster after its addresses have changed.
+    let names = typed.split(',').filter(|one| one.parse::<SocketAddr>().is_err()).map(str::to_owned);
+    let servers = names.chain([from.to_string()]).chain(answer.mds.into_iter().filter(is_further)).collect();
     Ok(Joined { credentials, cluster: answer.cluster_id, servers })
 }

@@ -72,7 +72,7 @@ pub(crate) async fn connect_by(
 
 async fn dial_any(way: Way, trust: Trust, name: String, role: Role) -> io::Result<TokioIo<Stream>> {
     let mut attempts = futures_util::stream::FuturesUnordered::new();
-    let mut addresses = tokio::net::lookup_host(name).await?;
+    let mut addresses = crate::resolver::resolve(&name).await?.into_iter();
     let mut failure = io::Error::other("its name has no address");
     loop {
         attempts.extend(addresses.next().map(|address| dial(way, &trust, address, role)));

@@ -139,7 +139,7 @@ impl<'a> Follower<'a> {
             return;
         };
         self.servers.clone_from(&listed);
-        if let Err(error) = blocking(move || dir.set_servers(&listed)).await {
+        if let Err(error) = blocking(move || dir.update_servers(&listed)).await {
             tracing::warn!(%error, "can not keep the addresses of the metadata servers, list all of them in mds");
         }
     }

@@ -4,7 +4,7 @@
 //! a gRPC status stands for ([`fault`]), for which cluster a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`rights`],
 //! [`caller`]). [`leader`] finds the metadata server that leads, and [`relay`] does so for users without a key. [`channel`] and
 //! [`server`] are the two ends of a connection, and [`stub`] gives calls their types. [`hosts`] keeps policy and certificate up to date.
-//! Must never know: the data plane, raft, which process serves a call.
+//! [`resolver`] looks up host names. Must never know: the data plane, raft, which process serves a call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the chunkserver's heartbeat and the command
 //! line.
@@ -19,6 +19,7 @@ pub mod hosts;
 pub mod leader;
 pub mod raw;
 pub mod relay;
+pub mod resolver;
 pub mod rights;
 pub mod server;
 pub mod stub;

@@ -7,6 +7,7 @@ use crate::files::{self, Owner};
 use crate::{Credentials, HostKey, TrustError};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
@@ -111,6 +112,15 @@ impl HostDir {
     pub fn set_servers(&self, servers: &[String]) -> Result<(), TrustError> {
         let lines = servers.join("\n") + "\n";
         files::replace_with_mode(&self.0.join(SERVERS), lines.as_bytes(), self.prepare()?, 0o644)
+    }
+
+    /// Replaces the recorded IP addresses. Host names stay, because they still lead to the cluster after its addresses have changed.
+    ///
+    /// # Errors
+    /// If they can not be written.
+    pub fn update_servers(&self, addresses: &[String]) -> Result<(), TrustError> {
+        let names = self.servers().into_iter().filter(|server| server.parse::<SocketAddr>().is_err());
+        self.set_servers(&Vec::from_iter(names.chain(addresses.iter().cloned())))
     }
 
     /// The recorded metadata servers; empty if there are none.

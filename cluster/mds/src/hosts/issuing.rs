@@ -63,6 +63,13 @@ impl Hosts {
             figures.refused("rate");
             return Err(Refusal::no_space("too many tokens are being tried, try again in a second"));
         }
+        // The answer was lost. The certificate is of use only with its key, so this needs no end.
+        let repeated =
+            context.ledger.peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
+        if let Some(name) = repeated {
+            crate::audit::note("host", &name);
+            return self.sign(context, name, key, "join");
+        }
         // Checked before the log does, so that strangers write nothing.
         let invited = context
             .ledger

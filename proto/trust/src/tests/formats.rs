@@ -61,6 +61,10 @@ fn a_policy_of_version_1_keeps_its_bytes() {
     assert_eq!(String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(), golden);
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
     assert_eq!(Policy::decode(&policy.encode()).unwrap(), policy);
+    let policy = Policy { workers: Some(["a".parse().unwrap()].into()), ..policy };
+    let golden = golden.replace(r#""a"}}"#, r#""a"},"workers":["a"]}"#);
+    assert_eq!(String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(), golden);
+    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }
 
@@ -144,6 +148,15 @@ fn recorded_servers_replace_only_the_default() {
     assert_eq!(fs::read_to_string(root.path().join("mds")).unwrap(), "a:1\nb:2\n");
     assert_eq!(dir.servers_or(default), ["a:1", "b:2"]);
     assert_eq!(dir.servers_or(vec!["c:3".into()]), ["c:3"]);
+}
+
+#[test]
+fn recorded_names_outlast_a_change_of_the_addresses() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = HostDir::new(root.path());
+    dir.set_servers(&["mds.example:1".into(), "192.0.2.1:1".into(), "[2001:db8::1]:1".into()]).unwrap();
+    dir.update_servers(&["192.0.2.9:1".into()]).unwrap();
+    assert_eq!(dir.servers(), ["mds.example:1", "192.0.2.9:1"]);
 }
 
 #[tokio::test]

@@ -6,11 +6,15 @@ use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
 use spline_harness::{Process, binaries, tool, wait_until};
 use std::fs::{self, File, Permissions};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const MDS: &str = "192.0.2.1:6700";
@@ -125,7 +129,9 @@ fn each_mistake_in_a_join_is_explained_and_costs_no_token() -> Result<()> {
     refused(host.spline("volume create a 1G"), "admin")?;
     refused(third.join(&token), "used")?;
 
-    let wider = first.token("two --role admin")?;
+    let invited = first.spline("host add two --role admin")?;
+    let wider = invited[0]["token"].as_str().context("no token")?.to_owned();
+    assert_eq!(invited[0]["command"], format!("spline join {MDS} {wider} --again"));
     refused(host.join(&wider), "has joined")?;
     refused(host.join(&format!("{outdated} --again")), "spline host add")?;
     host.spline("volume ls")?;
@@ -147,6 +153,49 @@ fn each_mistake_in_a_join_is_explained_and_costs_no_token() -> Result<()> {
     for token in [outdated, token, wider] {
         ensure!(!written.contains(&token[token.len() - 16..]), "a secret is logged: {written}");
     }
+    join_by_name(&third, &first.token("three")?)
+}
+
+/// Passes one connection on to the metadata server. With `is_lossy`, the caller gets nothing after the server's part of the handshake.
+fn pass_on(mut caller: TcpStream, is_lossy: bool) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(MDS)?;
+    let (mut from_caller, mut to_server) = (caller.try_clone()?, server.try_clone()?);
+    let [has_answered, is_cut] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+    let (answered, cut) = (Arc::clone(&has_answered), Arc::clone(&is_cut));
+    std::thread::spawn(move || {
+        let mut bytes = [0; 16 << 10];
+        while let Ok(count @ 1..) = from_caller.read(&mut bytes) {
+            cut.store(is_lossy && answered.load(Ordering::SeqCst), Ordering::SeqCst);
+            to_server.write_all(&bytes[..count])?;
+        }
+        to_server.shutdown(std::net::Shutdown::Both)
+    });
+    std::thread::spawn(move || {
+        let mut bytes = [0; 16 << 10];
+        while let Ok(count @ 1..) = server.read(&mut bytes) {
+            has_answered.store(true, Ordering::SeqCst);
+            if !is_cut.load(Ordering::SeqCst) {
+                caller.write_all(&bytes[..count])?;
+            }
+        }
+        std::io::Result::Ok(())
+    });
+    Ok(())
+}
+
+/// Joins by the name of a proxy that loses the first answer.
+fn join_by_name(host: &Host, token: &str) -> Result<()> {
+    const NAME: &str = "localhost:6700";
+    host.network.within(|| {
+        let proxy = TcpListener::bind("127.0.0.1:6700")?;
+        std::thread::spawn(move || {
+            proxy.incoming().enumerate().try_for_each(|(at, caller)| pass_on(caller?, at == 0))
+        });
+        Ok(())
+    })?;
+    let joined = host.spline(&format!("join {NAME} {token}"))?;
+    assert_eq!((&joined["mds"][0], &joined["generation"]), (&json!(NAME), &json!(1)));
+    assert!(fs::read_to_string(host.path("trust/mds"))?.starts_with(NAME));
     Ok(())
 }
 
