@@ -73,12 +73,13 @@ impl Parts {
         pages.serve(registry)?;
 
         let mut registry = Registry::default();
-        let settings = spline_worker::Config {
+        let mut settings = spline_worker::Config {
             mds: vec![state.mds.to_string()],
             listen: anywhere,
             advertise: None,
             ..spline_process::config::load(dir.worker_config().as_deref())?
         };
+        settings.keys.file = dir.worker_config();
         let worker = Worker::start(settings, &mut registry).await.context("can not start the worker")?;
         pages.serve(registry)?;
         Ok(Self { mds, chunkservers, gateway, worker, metrics: pages.endpoints })
