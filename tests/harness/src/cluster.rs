@@ -509,8 +509,8 @@ pub struct Server {
 /// If there is no such binary, or the file can not be written.
 pub fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::Result<Process> {
     let file = dir.join(format!("{name}.toml"));
-    // A server that listens beyond loopback has keys, which must not land in the machine's own directory.
-    let has_keys = !crate::network::ADDRESS.get().is_loopback()
+    // A server that listens beyond loopback has keys, which must not land in the machine's own directory. An archive may bring them.
+    let has_keys = (!crate::network::ADDRESS.get().is_loopback() || dir.join("trust/host.pem").exists())
         && !text.contains("trust_dir")
         && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker"].contains(&binary);
     let keys = if has_keys { format!("trust_dir = {:?}\n", dir.join("trust")) } else { String::new() };

@@ -13,7 +13,10 @@
 //! 688561f has level 1, a volume with limits, a deleted one, and a disk that was replaced. Its killed directories have level 0.
 //! 3d88c48 has level 2.
 //!
-//! The chunkservers of an archive used loopback addresses that nothing else uses, because later builds connect to them at first.
+//! d05b7a7 has level 3 and is closed. Its archive also has the keys of its host in `trust`, which serve nothing else, and a backup store
+//! in `store`. Its list has size and SHA-256 of volumes, of snapshots, and of backups (`backup:NAME`).
+//!
+//! Later builds connect to the addresses in an archive at first, so new archives should use loopback addresses that nothing else uses.
 
 use anyhow::{Context, ensure};
 use spline_fault::block;
@@ -21,7 +24,7 @@ use spline_harness::nbd::{Connection, Kind};
 use spline_harness::tool::Tool;
 use spline_harness::vhost::{Shown, VhostExport};
 use spline_harness::virtio::{VirtioDisk, Wish};
-use spline_harness::{Cluster, Export, Shape, cluster};
+use spline_harness::{Cluster, Export, Shape, cluster, wait_until};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -151,6 +154,50 @@ fn can_be_cut(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     )?;
     ensure!(kept == before, "the snapshot differs: name={snapshot}");
     Ok(())
+}
+
+/// Compares the whole content of a volume or snapshot.
+fn reads_as(cluster: &Cluster, name: &str, bytes: &str, sha256: &str) -> anyhow::Result<()> {
+    let file = cluster.dir().join("copy");
+    copy(&cluster.export(name, true)?, &file)?;
+    let found = (file.metadata()?.len().to_string(), digest(&file)?);
+    ensure!(found == (bytes.into(), sha256.into()), "name={name} found={found:?} expected={bytes} {sha256}");
+    Ok(std::fs::remove_file(&file)?)
+}
+
+#[test]
+fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> {
+    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
+    let cluster = Cluster::start_as(&Shape { data: Some(files.join("d05b7a7.tar.gz")), ..Shape::default() })?;
+    let _worker = cluster.start_worker("")?;
+    let store = cluster.dir().join("store");
+    wait_until("a worker to test the store", cluster::START_LIMIT, || {
+        cluster.spline(&["backup", "store", "add", "moved", &store.to_string_lossy()]).map(Some)
+    })?;
+    // Where the store was when the archive was made.
+    cluster.spline(&["backup", "store", "rm", "local"])?;
+
+    let backups = cluster.spline(&["backup", "ls"])?;
+    for line in std::fs::read_to_string(files.join("d05b7a7.expected"))?.lines() {
+        let [mut name, bytes, sha256] = line.split(' ').collect::<Vec<_>>()[..] else {
+            anyhow::bail!("not name, bytes, digest: {line:?}");
+        };
+        if let Some(backup) = name.strip_prefix("backup:") {
+            let listed = backups.as_array().context("a list")?.iter().find(|it| it["name"] == backup);
+            let id = listed.and_then(|it| it["id"].as_str()).with_context(|| format!("{name}: {backups}"))?;
+            cluster.spline(&["backup", "restore", id, backup, "--lazy"])?;
+            name = backup;
+        }
+        reads_as(&cluster, name, bytes, sha256)?;
+    }
+    ensure!(cluster.spline(&["cluster", "status"])?["level"] == 3, "the level has changed by itself");
+
+    let cluster = cluster.upgraded()?;
+    let schedules = cluster.spline(&["snapshot", "schedule"])?;
+    ensure!(schedules[0]["rule"] == "every day at 03:00 keep 2 daily" && schedules[0]["stale"] == false);
+    cluster.spline(&["backup", "create", "base"])?;
+    cluster.spline(&["backup", "sweep"])?;
+    cluster.spline(&["backup", "verify"]).map(drop)
 }
 
 #[test]
