@@ -149,7 +149,7 @@ groups:
         expr: |
           max by (cluster, kind) (
             spline_warning{kind!~"unavailable|no_copysets|full|nearly_full|last_replica|damaged|differing|down|degraded|old_copy"}
-            unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|no_worker"}
+            unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
           ) == 1
         for: 15m
@@ -213,7 +213,7 @@ groups:
           runbook: monitoring.md#splinebackupdamaged
 
       - alert: SplineTasksFail
-        expr: max by (cluster, kind) (spline_warning{kind=~"task_failed|schedule_failed|no_worker"}) == 1
+        expr: max by (cluster, kind) (spline_warning{kind=~"task_failed|schedule_failed|schedule_stale|no_worker"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -13,7 +13,8 @@ pub struct Wanted {
     /// The volume. Without it, the schedules of all volumes are shown
     #[arg(value_parser = value::volume)]
     volume: Option<VolumeName>,
-    /// When to run (in UTC) and what to keep, or `off`. Without it, the volume's schedule is shown
+    /// When to run and what to keep, such as `daily at 02:00 Europe/Berlin keep 7`, `mon-fri at 22:00 keep 10` or `monthly keep 12`; or
+    /// `off`. Times without a zone are in UTC. Without a rule, the volume's schedule is shown
     rule: Vec<String>,
 }
 
@@ -51,10 +52,20 @@ fn list(schedules: &[Schedule], now_ms: u64) -> String {
             Some(ms) => format!("in {}", ago(ms).trim_end_matches(" ago")),
             None => "now".into(),
         };
+        let next = if it.next_time.is_empty() { next } else { format!("{}, {next}", it.next_time) };
         let last =
             if it.last_unix_ms == 0 { "never".into() } else { ago(now_ms.saturating_sub(it.last_unix_ms)) };
         let failed = if it.error.is_empty() { "" } else { ", failed: " };
         vec![it.volume.clone(), makes, it.rule.clone(), next, last + failed + &it.error]
     };
-    table(&["volume", "makes", "rule", "next", "last"], &[], schedules.iter().map(row))
+    let mut text = table(&["volume", "makes", "rule", "next", "last"], &[], schedules.iter().map(row));
+
+    let stale: Vec<_> = schedules.iter().filter(|it| it.stale).map(|it| it.volume.as_str()).collect();
+    if !stale.is_empty() {
+        text += &format!(
+            "\nthese rules come from a copy of the metadata, and delete nothing from before its restore until you set them again: {}",
+            stale.join(", ")
+        );
+    }
+    text
 }

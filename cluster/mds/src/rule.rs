@@ -1,12 +1,19 @@
-//! The rule of a schedule, such as `every day at 02:00 keep 7 daily 4 weekly`: when it runs, and what it keeps.
+//! The rule of a schedule, such as `daily at 02:00 Europe/Berlin keep 7 daily 4 weekly`: when it runs, and what it keeps.
 //!
-//! Called by [`crate::tasks`]. Its text is part of the tables. Has no side effects. Times are milliseconds since 1970, in UTC.
+//! Called by [`crate::tasks`]. Its text is part of the tables; `grammar` reads it. Times are milliseconds since 1970.
+//! Servers may have different rules for a time zone, so only the leader computes the times of a rule that names one.
 //! Must never know: what a schedule makes.
 
-use chrono::{DateTime, Datelike, Timelike};
+mod days;
+mod grammar;
+
+use days::{Days, Weekdays};
+use jiff::civil::{Date, Time};
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{Timestamp, ZonedDateTime};
+use spline_types::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::str::FromStr;
 
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;
@@ -17,7 +24,6 @@ const WEEK: u64 = 7 * DAY;
 const INTERVAL_MAX: u64 = 366 * DAY;
 const UNITS: [(&str, u64); 5] =
     [("week", WEEK), ("day", DAY), ("hour", HOUR), ("minute", MINUTE), ("second", SECOND)];
-const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 /// Intervals and weeks count from the Monday before 1970, which began with a Thursday.
 const SINCE_MONDAY: u64 = 3 * DAY;
 
@@ -47,33 +53,55 @@ impl Period {
     }
 
     /// The number of the period that contains the time; `None` if nothing shares a period.
-    fn of(self, time: u64) -> Option<u64> {
-        let date = calendar(time);
-        let year = u64::from(date.year().unsigned_abs());
+    fn of(self, time: u64, zone: &TimeZone) -> Option<i64> {
+        let date = in_zone(time, zone).date();
         match self {
             Self::Last => None,
-            Self::Hourly => Some(time / HOUR),
-            Self::Daily => Some(time / DAY),
-            Self::Weekly => Some(time.saturating_add(SINCE_MONDAY) / WEEK),
-            Self::Monthly => Some(12 * year + u64::from(date.month0())),
-            Self::Yearly => Some(year),
+            Self::Hourly => Some((time / HOUR).cast_signed()),
+            Self::Daily => Some(days::day_number(date)),
+            Self::Weekly => Some(days::day_number(date).div_euclid(7)),
+            Self::Monthly => Some(days::month_number(date)),
+            Self::Yearly => Some(date.year().into()),
         }
     }
+}
+
+/// When a schedule runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum When {
+    /// At the multiples of an interval that is not of whole days.
+    Interval(u64),
+    /// On these days, at these times of the clock.
+    Calendar(Days, BTreeSet<Time>),
 }
 
 /// When a schedule runs, and what it keeps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    interval: u64,
-    /// From the start of an interval to its run.
-    offset: u64,
+    when: When,
+    /// A name of the IANA database; `None` is UTC.
+    zone: Option<String>,
     keep: BTreeMap<Period, u16>,
 }
 
 impl Rule {
-    /// The first run after `time`.
+    /// The first run after `time`. In UTC if this server does not know the zone, because a run at another hour is better than none.
     pub fn next_after(&self, time: u64) -> u64 {
-        time + self.interval - (time + SINCE_MONDAY + self.interval - self.offset) % self.interval
+        let zone = self.zone().unwrap_or(TimeZone::UTC);
+        match self.when {
+            When::Calendar(ref days, ref times) => next_on_calendar(days, times, time, &zone),
+            When::Interval(interval)
+                if self.zone.is_some()
+                    && interval > HOUR
+                    && interval % HOUR == 0
+                    && DAY.is_multiple_of(interval) =>
+            {
+                let hours = (0..24).step_by((interval / HOUR) as usize);
+                let times = hours.map(|hour| Time::constant(hour, 0, 0, 0)).collect();
+                next_on_calendar(&Days::Every(1), &times, time, &zone)
+            }
+            When::Interval(interval) => time + interval - (time + SINCE_MONDAY) % interval,
+        }
     }
 
     /// How many it keeps at most.
@@ -82,123 +110,106 @@ impl Rule {
     }
 
     /// Of things with their times, the oldest first, those that are not kept. Only periods that have one count, so the passing of time
-    /// alone expires nothing. The last one is always kept.
+    /// alone expires nothing. The last one is always kept, and all are if this server does not know the zone.
     pub fn expired<T>(&self, made: Vec<(u64, T)>) -> Vec<T> {
+        let Ok(zone) = self.zone() else { return Vec::new() };
+
         let mut kept = BTreeSet::new();
         for (period, count) in &self.keep {
             let mut seen = BTreeSet::new();
             let newest = (0..made.len())
                 .rev()
-                .filter(|index| period.of(made[*index].0).is_none_or(|number| seen.insert(number)));
+                .filter(|index| period.of(made[*index].0, &zone).is_none_or(|number| seen.insert(number)));
             kept.extend(newest.take(usize::from(*count)));
         }
+
         let expired = made.into_iter().enumerate().filter(|(index, _)| !kept.contains(index));
         expired.map(|(_, (_, thing))| thing).collect()
     }
-}
 
-/// The name of what a schedule makes at this time, such as `auto-20261225-020000`.
-pub fn name_at(time: u64) -> String {
-    let at = calendar(time);
-    let date = format!("{:04}{:02}{:02}", at.year(), at.month(), at.day());
-    format!("auto-{date}-{:02}{:02}{:02}", at.hour(), at.minute(), at.second())
-}
-
-fn calendar(time: u64) -> DateTime<chrono::Utc> {
-    i64::try_from(time).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default()
-}
-
-impl FromStr for Rule {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let lower = text.to_ascii_lowercase().replace(',', " ");
-        // Taken for minutes, a month would expire the whole history at once.
-        let parsed = match text.split([' ', ',']).any(|word| word.trim_start_matches(char::is_numeric) == "M")
-        {
-            true => Err("M could mean minutes or months, write m or 30d"),
-            false => parse(&lower.split_whitespace().collect::<Vec<_>>()),
+    /// The first level whose builds can read its text.
+    pub fn level(&self) -> Level {
+        let is_plain = match &self.when {
+            When::Interval(_) => true,
+            When::Calendar(_, times) if times.len() > 1 => false,
+            When::Calendar(Days::Every(_), _) => true,
+            When::Calendar(Days::Weeks(1, days), _) => days.count() == 1,
+            When::Calendar(Days::Weeks(_, days), _) => *days == Weekdays::MONDAY,
+            When::Calendar(Days::Months(..), _) => false,
         };
-        parsed.map_err(|why| {
+        if is_plain && self.zone.is_none() { Level::SNAPSHOTS } else { Level::WORKERS }
+    }
+
+    /// The name of its time zone.
+    pub fn zone_name(&self) -> &str {
+        self.zone.as_deref().unwrap_or("UTC")
+    }
+
+    /// The same rule with its zone spelled as the database does.
+    ///
+    /// # Errors
+    /// If this server does not know the zone.
+    pub fn with_known_zone(mut self) -> Result<Self, String> {
+        let zone = self.zone()?;
+        self.zone = self.zone.map(|typed| zone.iana_name().map_or(typed, str::to_owned));
+        Ok(self)
+    }
+
+    /// A time as the clocks of its zone show it, such as `Sun 2026-12-27 02:00:00 CET`.
+    pub fn show(&self, time: u64) -> String {
+        in_zone(time, &self.zone().unwrap_or(TimeZone::UTC)).strftime("%a %F %T %Z").to_string()
+    }
+
+    /// Its time zone. The host's database comes first, because it follows changes of the law without a new build.
+    pub(crate) fn zone(&self) -> Result<TimeZone, String> {
+        let Some(name) = &self.zone else { return Ok(TimeZone::UTC) };
+        jiff::tz::db().get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).map_err(|_| {
             format!(
-                "{why}: schedule={:?}; write it like \"every 1h keep 24 hourly 7 daily\", \"every day at 02:00 keep 7\", or \"off\"",
-                text.chars().take(128).collect::<String>()
+                "the leading metadata server does not know this time zone, take a name that `timedatectl list-timezones` prints, or \
+                 update tzdata there: zone={name:?}"
             )
         })
     }
 }
 
-fn parse(words: &[&str]) -> Result<Rule, &'static str> {
-    let ["every", words @ ..] = words else { return Err("a schedule begins with \"every\"") };
-    let (when, keep) = words.split_at(words.iter().position(|word| *word == "keep").unwrap_or(words.len()));
-    let (every, at) = when.split_at(when.iter().position(|word| *word == "at").unwrap_or(when.len()));
-    let (interval, day) = match WEEKDAYS.iter().position(|day| every == [*day]) {
-        Some(day) => (WEEK, day as u64 * DAY),
-        None => (interval(every)?, 0),
+/// A time that a change of the clocks skips is late by that change. One that comes twice counts the first time.
+fn next_on_calendar(days: &Days, times: &BTreeSet<Time>, after: u64, zone: &TimeZone) -> u64 {
+    let first_on = |date: Date| {
+        let runs = times.iter().filter_map(|time| zone.to_timestamp(date.to_datetime(*time)).ok());
+        runs.filter_map(|run| u64::try_from(run.as_millisecond()).ok()).filter(|run| *run > after).min()
     };
-    let time = match at {
-        [] => Some(0),
-        _ if !interval.is_multiple_of(DAY) => return Err("\"at\" needs an interval of whole days"),
-        [_, time] | [_, time, "utc"] => time_of_day(time),
-        _ => None,
-    };
-    let time = time.ok_or("\"at\" takes a time from 00:00 to 23:59, in UTC")?;
-    Ok(Rule { interval, offset: day + time, keep: counts(keep.get(1..).unwrap_or_default())? })
+
+    // A skipped time of yesterday may fall on today.
+    let yesterday = in_zone(after, zone).date().yesterday().ok();
+    let dates = std::iter::successors(yesterday, |date| date.tomorrow().ok());
+    dates.filter(|date| days.contain(*date)).find_map(first_on).unwrap_or(u64::MAX)
 }
 
-fn interval(words: &[&str]) -> Result<u64, &'static str> {
-    const WRONG: &str = "\"every\" takes an interval such as 30s, 15m, 1h, 2d or 1w, or a day of the week";
-    let (count, unit) = match words {
-        [word] => word.split_at(word.find(|c: char| !c.is_ascii_digit()).ok_or(WRONG)?),
-        [count, unit] => (*count, *unit),
-        _ => return Err(WRONG),
-    };
-    let count: u32 = if count.is_empty() { 1 } else { count.parse().map_err(|_| WRONG)? };
-    let is_meant = |name: &str| name.starts_with(unit) || unit.strip_suffix('s') == Some(name);
-    let (_, length) = UNITS.into_iter().find(|(name, _)| is_meant(name)).ok_or(WRONG)?;
-    Some(u64::from(count) * length)
-        .filter(|interval| (SECOND..=INTERVAL_MAX).contains(interval))
-        .ok_or("the interval must be from 1s to 366d")
+/// The name of what a schedule makes at this time, such as `auto-20261225-020000`. In UTC, where no time comes twice.
+pub fn name_at(time: u64) -> String {
+    in_zone(time, &TimeZone::UTC).strftime("auto-%Y%m%d-%H%M%S").to_string()
 }
 
-fn time_of_day(text: &str) -> Option<u64> {
-    let (hour, minute) = text.split_once(':').filter(|(_, minute)| minute.len() == 2)?;
-    let (hour, minute): (u64, u64) = (hour.parse().ok()?, minute.parse().ok()?);
-    (hour < 24 && minute < 60).then(|| hour * HOUR + minute * MINUTE)
-}
-
-fn counts(words: &[&str]) -> Result<BTreeMap<Period, u16>, &'static str> {
-    const WRONG: &str =
-        "\"keep\" takes counts from 1 on, each followed by last, hourly, daily, weekly, monthly or yearly";
-    let words = match words {
-        [] => return Err("a schedule must say how many to keep"),
-        [count] | ["last", count] => &[*count, "last"],
-        words => words,
-    };
-    let mut counts = BTreeMap::new();
-    for pair in words.chunks(2) {
-        let [count, name] = pair else { return Err(WRONG) };
-        let count = count.parse().ok().filter(|count| *count > 0).ok_or(WRONG)?;
-        let period = Period::ALL.into_iter().find(|period| period.name() == *name).ok_or(WRONG)?;
-        if counts.insert(period, count).is_some() {
-            return Err("\"keep\" names a period twice");
-        }
-    }
-    Ok(counts)
+fn in_zone(time: u64, zone: &TimeZone) -> ZonedDateTime {
+    let time = i64::try_from(time).ok().and_then(|time| Timestamp::from_millisecond(time).ok());
+    time.unwrap_or_default().to_zoned_datetime(zone.clone())
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let unit = UNITS.into_iter().find(|(_, length)| self.interval.is_multiple_of(*length));
-        let (name, length) = unit.ok_or(fmt::Error)?;
-        match self.interval {
-            WEEK => write!(f, "every {}", WEEKDAYS[(self.offset / DAY) as usize])?,
-            DAY => f.write_str("every day")?,
-            interval => write!(f, "every {}{}", interval / length, &name[..1])?,
+        match &self.when {
+            When::Interval(interval) => {
+                let unit = UNITS.into_iter().find(|(_, length)| interval.is_multiple_of(*length));
+                let (name, length) = unit.ok_or(fmt::Error)?;
+                write!(f, "every {}{}", interval / length, &name[..1])?;
+            }
+            When::Calendar(days, times) => {
+                let times: Vec<_> = times.iter().map(|time| time.strftime("%H:%M").to_string()).collect();
+                write!(f, "every {days} at {}", times.join(","))?;
+            }
         }
-        if length >= DAY {
-            write!(f, " at {:02}:{:02}", self.offset % DAY / HOUR, self.offset % HOUR / MINUTE)?;
-        }
+        self.zone.iter().try_for_each(|zone| write!(f, " {zone}"))?;
+
         f.write_str(" keep")?;
         self.keep.iter().try_for_each(|(period, count)| write!(f, " {count} {}", period.name()))
     }

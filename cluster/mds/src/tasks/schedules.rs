@@ -9,8 +9,26 @@ use crate::rule::{Rule, name_at};
 use crate::snapshot::Origin;
 use crate::state::MetaState;
 use crate::state::agenda::{Address, AgendaCommand, Backup, RowId, Schedule, Work};
-use spline_types::VolumeName;
 use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
+use spline_types::{Era, VolumeName};
+
+/// A schedule as people see it.
+pub struct ShownSchedule {
+    /// The name of its volume.
+    pub volume: VolumeName,
+    /// Its row.
+    pub row: Schedule,
+    /// It is from before a restore of the metadata.
+    pub is_stale: bool,
+    id: RowId,
+}
+
+impl ShownSchedule {
+    fn of(state: &MetaState, id: RowId, row: &Schedule) -> Option<Self> {
+        let volume = state.volume(row.volume)?.name.clone();
+        Some(Self { volume, row: row.clone(), is_stale: state.is_stale_schedule(id), id })
+    }
+}
 
 impl Tasks {
     /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name means the only store.
@@ -19,7 +37,8 @@ impl Tasks {
         name: &VolumeName,
         store: Option<&str>,
         rule: Rule,
-    ) -> Result<Option<Schedule>, Refusal> {
+    ) -> Result<Option<ShownSchedule>, Refusal> {
+        let rule = rule.with_known_zone().map_err(Refusal::invalid)?;
         // The new one is made before an old one goes.
         let limit = if store.is_some() { VOLUME_BACKUPS_MAX } else { VOLUME_SNAPSHOTS_MAX } - 1;
         if rule.most_kept() > limit {
@@ -34,12 +53,21 @@ impl Tasks {
             Some(store) => Some(self.store(store).await?.name),
             None => snapshot_name(name).map(|_| None)?,
         };
-        self.log(AgendaCommand::Schedule(volume, store.clone(), rule.clone())).await?;
+
+        let ledger = &self.context.ledger;
+        let find = |state: &MetaState| {
+            let (id, row) = state.agenda().schedule_of(volume, store.as_deref())?;
+            ShownSchedule::of(state, id, row)
+        };
+        let command =
+            ledger.peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
+        // Only a new row is not stale.
+        if let Some(stale) = ledger.read(find).await?.filter(|old| old.is_stale) {
+            self.log(AgendaCommand::Unschedule(vec![stale.id])).await?;
+        }
+        self.log(command).await?;
         tracing::info!(%name, store, %rule, "schedule set");
-        self.context
-            .ledger
-            .read(|state| Some(state.agenda().schedule_of(volume, store.as_deref())?.1.clone()))
-            .await
+        ledger.read(find).await
     }
 
     /// Removes such a schedule. An empty name means all stores.
@@ -48,9 +76,9 @@ impl Tasks {
         let mut meant = self.schedules(Some(name), store.is_some()).await?;
         if let Some(store) = store.filter(|store| !store.is_empty()) {
             let store = Some(self.store(store).await?.name);
-            meant.retain(|(_, _, schedule)| schedule.store == store);
+            meant.retain(|schedule| schedule.row.store == store);
         }
-        self.log(AgendaCommand::Unschedule(meant.into_iter().map(|(_, id, _)| id).collect())).await?;
+        self.log(AgendaCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect())).await?;
         tracing::info!(%name, store, "schedule turned off");
         Ok(())
     }
@@ -60,7 +88,7 @@ impl Tasks {
         &self,
         only: Option<&VolumeName>,
         backups: bool,
-    ) -> Result<Vec<(VolumeName, RowId, Schedule)>, Refusal> {
+    ) -> Result<Vec<ShownSchedule>, Refusal> {
         let only = match only {
             Some(name) => Some(self.volume(name).await?.id),
             None => None,
@@ -70,11 +98,11 @@ impl Tasks {
                 .filter(|(_, row)| {
                     row.store.is_some() == backups && only.is_none_or(|only| only == row.volume)
                 })
-                .filter_map(|(id, row)| Some((state.volume(row.volume)?.name.clone(), *id, row.clone())))
+                .filter_map(|(id, row)| ShownSchedule::of(state, *id, row))
                 .collect::<Vec<_>>()
         });
         let mut all = all.await?;
-        all.sort_by(|a, b| a.0.cmp(&b.0));
+        all.sort_by(|a, b| a.volume.cmp(&b.volume));
         Ok(all)
     }
 
@@ -90,7 +118,12 @@ impl Tasks {
             None => ("snapshot", self.scheduled_snapshot(&name).await),
         };
         self.context.metrics.tasks.schedule_ran(kind, result.is_ok());
-        self.log(AgendaCommand::Ran(id, result.err().map(|refusal| refusal.message))).await.map(drop)
+
+        let error = result.err().map(|refusal| refusal.message);
+        match self.context.ledger.read(|state| state.run_command(id, error.clone(), unix_ms())).await? {
+            Some(command) => self.log(command).await.map(drop),
+            None => Ok(()),
+        }
     }
 
     async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
@@ -119,7 +152,8 @@ impl Tasks {
         let deleted = async {
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
-            for backup in row().await?.map(|row| expired(&row.rule, &backups)).unwrap_or_default() {
+            let from = self.context.ledger.peek(|state| state.deletable_from(id));
+            for backup in row().await?.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
                 let (details, delete) =
                     ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
                 audit::scheduled(&self.context, "backup.delete", &details, self.ask(&store, delete)).await?;
@@ -142,9 +176,9 @@ fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
 }
 
 /// A damaged backup expires like any other, but takes the place of no sound one.
-fn expired<'a>(rule: &Rule, backups: &'a [Listed]) -> Vec<&'a Address> {
-    let scheduled =
-        || backups.iter().filter(|backup| backup.scheduled).map(|backup| (backup.created_ms, backup));
+fn expired<'a>(rule: &Rule, backups: &'a [Listed], from: Era) -> Vec<&'a Address> {
+    let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
+    let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));
     let sound = rule.expired(scheduled().filter(|(_, backup)| backup.damaged_objects == 0).collect());
     let damaged = rule.expired(scheduled().collect()).into_iter().filter(|backup| backup.damaged_objects > 0);
     damaged.chain(sound).map(|backup| &backup.address).collect()

@@ -58,6 +58,9 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
     })?;
     for kind in kinds {
         ensure!(list(kind, "schedule")?[0]["rule"] == "every 366d at 00:00 keep 2 last");
+        let set = cluster.spline(&[kind, "schedule", "v", "yearly on the 2nd at 3am asia/tokyo keep 2"])?;
+        let next = set["next_time"].as_str().context("no time")?;
+        ensure!(set["time_zone"] == "Asia/Tokyo" && next.ends_with("-01-02 03:00:00 JST"), "{set}");
         cluster.spline(&[kind, "schedule", "v", "off"])?;
         ensure!(list(kind, "schedule")?.is_empty());
     }
