@@ -34,7 +34,10 @@ twin! { Task {
 twin! { TaskProgress { done_bytes: u64, total_bytes: u64, read_bytes: u64, sent_bytes: u64 } }
 twin! { TaskOutcome { base: String, mismatch: bool, objects: u64, removed_bytes: u64, damaged_objects: u64, hurt: Vec<String> } }
 twin! { Worker { address: String, version: String, newest_level: u32 } }
-twin! { Schedule { volume: String, store: String, rule: String, next_unix_ms: u64, last_unix_ms: u64, error: String } }
+twin! { Schedule {
+    volume: String, store: String, rule: String, next_unix_ms: u64, last_unix_ms: u64, error: String, time_zone: String,
+    next_time: String, stale: bool
+} }
 
 /// What `task ls` shows.
 #[derive(serde::Serialize)]

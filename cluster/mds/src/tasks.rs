@@ -12,7 +12,7 @@ pub mod duties;
 pub mod figures;
 pub mod relay;
 mod restores;
-mod schedules;
+pub mod schedules;
 pub mod work;
 
 use crate::command::{Answer, Command, Outcome};

@@ -65,6 +65,24 @@ impl Condition {
                 ))
             });
         self.warn_of_some("schedule_failed", troubled);
+        self.warn_of_stale_schedules(state);
+    }
+
+    fn warn_of_stale_schedules(&mut self, state: &MetaState) {
+        let stale = state.agenda().schedules.iter().filter(|(id, _)| state.is_stale_schedule(**id));
+        let lines = stale.filter_map(|(id, row)| {
+            let (volume, rule) = (&state.volume(row.volume)?.name, &row.rule);
+            let command = match &row.store {
+                Some(store) => format!("spline backup schedule {volume} --to {store} {rule}"),
+                None => format!("spline snapshot schedule {volume} {rule}"),
+            };
+            let text = format!(
+                "a schedule of {volume} comes from a copy of the metadata, so it deletes nothing from before the restore; if its rule is \
+                 still right, set it again: {command}"
+            );
+            Some((id, text))
+        });
+        self.warn_of_some("schedule_stale", lines);
     }
 
     fn warn_of_no_worker(&mut self, state: &MetaState) {

@@ -2,11 +2,11 @@
 
 use super::{Service, name};
 use crate::refusal::Refusal;
-use crate::state::agenda::{Findings, Progress, RowId, Schedule, Stage, Task};
+use crate::state::agenda::{Findings, Progress, RowId, Stage, Task};
 use crate::tasks::crew::Worker;
+use crate::tasks::schedules::ShownSchedule;
 use crate::term::Term;
 use spline_rpc::mds as pb;
-use spline_types::VolumeName;
 use std::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -74,7 +74,7 @@ impl pb::schedules_server::Schedules for Service {
                     term.tasks.schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?).await?
                 }
             };
-            Ok(pb::SetScheduleReply { schedule: row.map(|row| schedule(&volume, &row)) })
+            Ok(pb::SetScheduleReply { schedule: row.as_ref().map(schedule) })
         })
         .await
     }
@@ -88,9 +88,7 @@ impl pb::schedules_server::Schedules for Service {
         self.serve("schedules.list", async {
             let only = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
             let all = term.tasks.schedules(only.as_ref(), asked.backups).await?;
-            Ok(pb::ListSchedulesReply {
-                schedules: all.iter().map(|(volume, _, row)| schedule(volume, row)).collect(),
-            })
+            Ok(pb::ListSchedulesReply { schedules: all.iter().map(schedule).collect() })
         })
         .await
     }
@@ -141,13 +139,17 @@ fn worker(Worker { id, address, version, newest_level }: &Worker) -> pb::Worker 
     }
 }
 
-fn schedule(volume: &VolumeName, row: &Schedule) -> pb::Schedule {
+fn schedule(shown: &ShownSchedule) -> pb::Schedule {
+    let ShownSchedule { volume, row, .. } = shown;
     pb::Schedule {
         volume: volume.to_string(),
         store: row.store.clone().unwrap_or_default(),
         rule: row.rule.to_string(),
-        next_unix_ms: row.next_ms,
+        next_unix_ms: row.due_ms(),
+        next_time: row.rule.show(row.due_ms()),
+        time_zone: row.rule.zone_name().to_owned(),
+        stale: shown.is_stale,
         last_unix_ms: row.last_ms,
-        error: row.trouble().to_owned(),
+        error: row.trouble(),
     }
 }

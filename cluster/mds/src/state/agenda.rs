@@ -17,6 +17,7 @@ pub use rows::{
     Address, Attempt, Backup, Chore, Findings, Location, Pin, Progress, RowId, Schedule, Stage, Store, Task,
     Work,
 };
+pub use schedules::RunResult;
 pub use tasks::Wish;
 
 use super::MetaState;

@@ -56,7 +56,7 @@ impl Figures {
             }
         }
         let delay_ms =
-            agenda.schedules.values().map(|schedule| now_ms.saturating_sub(schedule.next_ms)).max();
+            agenda.schedules.values().map(|schedule| now_ms.saturating_sub(schedule.due_ms())).max();
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
         self.workers.set(workers as i64);
         self.pins.set(agenda.pins.len() as i64);

@@ -1,6 +1,6 @@
 //! The commands of the agenda. None is written before version 6.
 
-use super::{Address, Attempt, Backup, Findings, Location, Progress, RowId, Work};
+use super::{Address, Attempt, Backup, Findings, Location, Progress, RowId, RunResult, Work};
 use crate::command::{Answer, Outcome};
 use crate::json::{id, text};
 use crate::rule::Rule;
@@ -53,6 +53,21 @@ pub enum AgendaCommand {
     Cleared(RowId),
     /// Sets a volume's schedule for a store, or without one for snapshots.
     Schedule(#[serde(with = "id")] VolumeId, Option<String>, #[serde(with = "text")] Rule),
+    /// The same for a rule whose times only the leader computes. Not before version 7.
+    ScheduleFrom {
+        /// The volume.
+        #[serde(with = "id")]
+        volume: VolumeId,
+        /// `None`: it makes snapshots.
+        store: Option<String>,
+        /// The rule.
+        #[serde(with = "text")]
+        rule: Rule,
+        /// Its first run.
+        next_ms: u64,
+    },
+    /// A schedule has run, and this follows. From version 7 on, in place of `Ran`.
+    Decided(RowId, RunResult),
     /// Removes schedules. What they have made stays.
     Unschedule(Vec<RowId>),
     /// A schedule has run, so its expired snapshots go; or it has failed for this reason.
@@ -103,6 +118,7 @@ impl AgendaCommand {
             Self::AddStore(_) | Self::RemoveStore(_) => "backup_store",
             Self::Pin(..) | Self::Restore { .. } | Self::Release(_) => "restore_volume",
             Self::Schedule(..) | Self::Unschedule(_) | Self::Ran(..) | Self::Pruned(..) => "schedule",
+            Self::ScheduleFrom { .. } | Self::Decided(..) => "schedule",
             Self::Cleared(_) | Self::Upkeep => "upkeep",
         }
     }
@@ -132,7 +148,14 @@ impl MetaState {
             AgendaCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
             AgendaCommand::Release(pin) => self.release_pin(pin),
             AgendaCommand::Cleared(chore) => self.strike_from_agenda(chore),
-            AgendaCommand::Schedule(volume, store, rule) => self.set_schedule(volume, store, rule, now_ms)?,
+            AgendaCommand::Schedule(volume, store, rule) => {
+                let next_ms = rule.next_after(now_ms);
+                self.set_schedule(volume, store, rule, next_ms)?;
+            }
+            AgendaCommand::ScheduleFrom { volume, store, rule, next_ms } => {
+                self.set_schedule(volume, store, rule, next_ms)?;
+            }
+            AgendaCommand::Decided(id, result) => self.end_run(id, result, now_ms),
             AgendaCommand::Unschedule(ids) => ids.into_iter().for_each(|id| self.strike_from_agenda(id)),
             AgendaCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
             AgendaCommand::Pruned(id, result) => self.schedule_pruned(id, result),

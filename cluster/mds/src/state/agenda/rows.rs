@@ -260,13 +260,6 @@ pub struct Schedule {
     pub prune_error: String,
 }
 
-impl Schedule {
-    /// What is wrong with it; empty if nothing.
-    pub fn trouble(&self) -> &str {
-        if self.error.is_empty() { &self.prune_error } else { &self.error }
-    }
-}
-
 /// Keeps a backup for a restore. The row is there before the pin in the store, so that none is forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {

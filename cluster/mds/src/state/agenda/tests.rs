@@ -369,3 +369,5 @@ fn rows_and_commands_keep_their_bytes() {
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/agenda/format6.jsonl");
     assert!(std::fs::read_to_string(golden).unwrap() == written, "this needs a new version:\n{written}");
 }
+
+mod schedules;
