@@ -23,6 +23,8 @@ const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
 
 struct Rehearsal<'a> {
     clients: Clients,
+    /// Of the released build, until the level is raised. Level 0 has no backups.
+    worker: Option<Process>,
     cluster: Cluster,
     /// Directories of the two builds.
     old: &'a Path,
@@ -51,18 +53,32 @@ fn main() -> anyhow::Result<()> {
             "not the released build: dir={} newest_level={known}",
             old.display()
         );
-        if level > 0 {
-            insist(&cluster, &UPGRADE)?;
-        }
+        let worker = (level > 0).then(|| old_worker(&cluster, &old)).transpose()?;
         let clients = Clients::start(&cluster, level)?;
         clients.steady.wait_for_progress(PURGED_AFTER)?;
-        let mut run = Rehearsal { clients, cluster, old: &old, new: new.parent().context("a directory")? };
+        let mut run =
+            Rehearsal { clients, worker, cluster, old: &old, new: new.parent().context("a directory")? };
         run.there_and_back().and_then(|()| run.for_good(level)).with_context(|| run.cluster.logs())?;
         run.clients.finish(&mut run.cluster)?;
         check_all_sound(&mut run.cluster)?;
     }
     println!("no client got an error, and all data is there");
     Ok(())
+}
+
+/// Raises the level of the released build, and starts its worker with a store.
+fn old_worker(cluster: &Cluster, old: &Path) -> anyhow::Result<Process> {
+    insist(cluster, &UPGRADE)?;
+    let mut worker = cluster.start_worker("")?;
+    reinstall(&mut worker, old)?;
+    cluster.add_store("store")?;
+    Ok(worker)
+}
+
+fn reinstall(process: &mut Process, build: &Path) -> anyhow::Result<()> {
+    stop(process)?;
+    process.install(build);
+    process.start()
 }
 
 impl Rehearsal<'_> {
@@ -79,7 +95,8 @@ impl Rehearsal<'_> {
         self.shake("all new", 0)?;
         check_all_sound(&mut self.cluster)?;
         // This would close the way back.
-        is_refused(&self.cluster, &["snapshot", "create", &self.snapshot()], "spline cluster upgrade")?;
+        let monthly = ["snapshot", "schedule", &self.clients.volumes()[0], "monthly keep 1"];
+        is_refused(&self.cluster, &monthly, "spline cluster upgrade")?;
 
         // Not in the reverse order, which would repeat the states. After a kill, the old build must also read the new one's log.
         self.cluster.mds.install(self.old);
@@ -103,6 +120,10 @@ impl Rehearsal<'_> {
         }
         is_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
         self.reload_gateway(self.new)?;
+        if let Some(worker) = &mut self.worker {
+            is_refused(&self.cluster, &UPGRADE, "workers=")?;
+            reinstall(worker, self.new)?;
+        }
         let told = insist(&self.cluster, &UPGRADE)?;
         ensure!(told["from"] == from && told["level"] == RELEASED_LEVEL + 1, "{told}");
 
@@ -142,9 +163,7 @@ impl Rehearsal<'_> {
     }
 
     fn install_mds(&mut self, build: &Path) -> anyhow::Result<()> {
-        stop(&mut self.cluster.mds)?;
-        self.cluster.mds.install(build);
-        self.cluster.mds.start()?;
+        reinstall(&mut self.cluster.mds, build)?;
         self.settle()
     }
 
@@ -184,6 +203,11 @@ impl Rehearsal<'_> {
         self.settle()?;
         let pieces = self.cluster.metric(emptied, "spline_raft_snapshot_items_received")?;
         ensure!(pieces > 0.0, "the new disk got no data by a snapshot");
+
+        if self.worker.is_some() {
+            insist(&self.cluster, &["backup", "create", &self.clients.volumes()[0]])?;
+            insist(&self.cluster, &["backup", "verify"])?;
+        }
         self.old_command_line_works()
     }
 
