@@ -60,7 +60,7 @@ pub struct GroupStatus {
     pub term: u64,
     /// The last entry in its log.
     pub last_log: Option<LogPosition>,
-    /// The last applied entry.
+    /// The last applied entry. It covers every proposal that this replica has answered.
     pub applied: Option<LogPosition>,
     /// Members with a vote.
     pub voters: Vec<NodeId>,
@@ -263,7 +263,7 @@ impl Group {
             leader,
             term: raft.current_term,
             last_log: self.member.log.last().as_ref().map(position),
-            applied: raft.last_applied.as_ref().map(position),
+            applied: raft.last_applied.as_ref().map(position).max(self.member.log.applied()),
             voters: raft.membership_config.voter_ids().map(NodeId).collect(),
             learners: raft.membership_config.membership().learner_ids().map(NodeId).collect(),
             is_settled: raft.membership_config.log_id() <= &raft.last_applied,

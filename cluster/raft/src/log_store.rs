@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use crate::clock::Moment;
 use crate::codec;
-use crate::command::GroupId;
+use crate::command::{GroupId, LogPosition};
 use crate::places::Place;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
@@ -74,7 +74,7 @@ struct State {
     marks: VecDeque<(u64, u64)>,
     checkpointed: u64,
     /// The last entry whose commands the state machine has applied since the start.
-    applied: Option<u64>,
+    applied: Option<LogPosition>,
     /// The last large entry, and when it was appended or found at the start.
     large: Option<(u64, Moment)>,
 }
@@ -154,13 +154,13 @@ impl LogStore {
         state.appended.saturating_sub(state.checkpointed)
     }
 
-    /// Notes that the commands up to entry `index` are applied. Called before they are answered.
-    pub(crate) fn note_applied(&self, index: u64) {
-        self.state().applied = Some(index);
+    /// Notes that the commands up to this entry are applied. Called before they are answered.
+    pub(crate) fn note_applied(&self, entry: LogPosition) {
+        self.state().applied = Some(entry);
     }
 
-    /// The last index given to [`note_applied`](Self::note_applied).
-    pub(crate) fn applied(&self) -> Option<u64> {
+    /// The last entry given to [`note_applied`](Self::note_applied).
+    pub(crate) fn applied(&self) -> Option<LogPosition> {
         self.state().applied
     }
 
@@ -384,10 +384,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             state.last = last;
         }
-        // Not waited for: anything appended later is synced after this record, and nothing depends on the
-        // record before that.
-        self.wal.truncate_after(self.group, index, WalDone::Nobody);
-        Ok(())
+
+        // A snapshot may be installed next. If a crash kept it beside the old entries, openraft would refuse to start.
+        done(|done| self.wal.truncate_after(self.group, index, done)).await
     }
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {
@@ -424,5 +423,37 @@ impl State {
             self.marks.pop_back();
         }
         self.marks.push_back((last, self.appended));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::wal::WalConfig;
+
+    #[tokio::test]
+    async fn a_truncation_ends_only_when_it_is_durable() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let config = WalConfig { segment_bytes: 4 << 20, spare_segments: 1, ..WalConfig::default() };
+        let (wal, _) = Wal::open(dir.path(), config, &mut Default::default()).expect("opens");
+        let mut log = LogStore::open(wal.clone(), GroupId(1), ClusterLevel::default()).expect("opens");
+
+        // The thread that writes the log stands still in this callback.
+        let (entered, has_entered) = tokio::sync::oneshot::channel();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let stall = move |_| {
+            entered.send(()).expect("the test waits");
+            released.recv().expect_err("it ends with its sender");
+        };
+        wal.save_vote(GroupId(2), "vote".into(), WalDone::call(stall));
+        has_entered.await.expect("is synced");
+
+        let mut truncating = std::pin::pin!(log.truncate_after(None));
+        let early = truncating.as_mut().now_or_never();
+        drop(release);
+        assert!(early.is_none(), "nothing was written yet");
+        truncating.await.expect("is durable");
     }
 }

@@ -229,7 +229,7 @@ impl Member {
     /// The last applied entry. openraft publishes that only after writes were answered and reads have seen them, so the adapter notes it too.
     pub(crate) fn applied(&self) -> Option<u64> {
         let published = self.raft.borrow_watched().last_applied.map(|id| id.index);
-        published.max(self.log.applied())
+        published.max(self.log.applied().map(|entry| entry.index))
     }
 
     /// Whether anything was applied since the last checkpoint.

@@ -175,7 +175,9 @@ fn look(member: &Member, now: Moment) -> Look {
         return Look::Later(given.until);
     }
     let voters: Vec<NodeId> = raft.membership_config.voter_ids().map(NodeId).collect();
-    match voters.contains(&member.node) {
+    // A voter whose removal is not committed may alone have that entry. The others can not win against its log, so it must stand.
+    let was_voter = raft.committed_membership_config.voter_ids().any(|voter| voter == member.node.0);
+    match voters.contains(&member.node) || was_voter {
         true => Look::Voter { voters, candidate: raft.state == ServerState::Candidate },
         // Not initialised yet, but it will be soon.
         false if voters.is_empty() => Look::Later(now + LOOK_EVERY),
@@ -282,7 +284,8 @@ fn rank(member: &Member, voters: &[NodeId]) -> u32 {
     let mut sorted = voters.to_vec();
     sorted.sort_unstable();
     let count = sorted.len().max(1);
-    let at = sorted.iter().position(|voter| *voter == member.node).unwrap_or(0);
+    // One that is being removed comes last.
+    let Some(at) = sorted.iter().position(|voter| *voter == member.node) else { return count as u32 };
     ((at + count - member.id.0 as usize % count) % count) as u32
 }
 

@@ -1,4 +1,4 @@
-//! A replica whose core has ended.
+//! A replica whose core has ended, and one that is being removed.
 
 use std::io;
 
@@ -12,6 +12,7 @@ use crate::error::ProposeError;
 use crate::group::{Group, Role};
 use crate::host::{RaftConfig, RaftHost};
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
+use crate::types::{AppendRequest, Entry, Membership, Vote, log_id};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -68,7 +69,11 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
     let group = host.0.enter(GroupId(1), NodeId(1), Arc::new(raft.clone()), parts);
     group.bootstrap(&[NodeId(1)]).await.expect("bootstraps");
     until("it leads", &group, |group| group.status().role == Role::Leader).await;
-    group.propose(LogCommand::default()).await.expect("is answered");
+    for _ in 0..20 {
+        group.propose(LogCommand::default()).await.expect("is answered");
+        let status = group.status();
+        assert_eq!(status.applied, status.last_log, "what is answered counts as applied");
+    }
     // Right after the first write a read may still need a round.
     let lease = loop {
         let lease = group.read_lease().await.expect("it leads");
@@ -94,4 +99,64 @@ fn a_half_changed_group_needs_a_majority_of_each_set_and_not_of_their_union() {
     assert!(super::is_majority(&[1, 2].into(), &replacing));
     assert!(!super::is_majority(&[1, 3].into(), &replacing));
     assert!(!super::is_majority(&[2, 3].into(), &[[1].into(), [1, 2, 3].into()]));
+}
+
+/// Starts a host whose replica has got memberships from a leader that is gone. The first two are committed.
+async fn left_with(
+    dir: &std::path::Path,
+    node: u64,
+    memberships: &[&[&[u64]]],
+) -> (RaftHost, Group, crate::Address) {
+    let mut config = RaftConfig::new(dir.join(node.to_string()), NodeId(node).host());
+    (config.wal.segment_bytes, config.wal.spare_segments) = (4 << 20, 1);
+    let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
+    let group = host.start_group(GroupId(1), NodeId(node), Box::new(Nothing)).await.expect("starts");
+
+    let at = |index| log_id(&LogPosition { term: 1, node: 3, index });
+    let entries = (0..).zip(memberships).map(|(index, sets)| {
+        let sets = sets.iter().map(|voters| voters.iter().copied().collect()).collect();
+        Entry {
+            log_id: at(index),
+            payload: openraft::EntryPayload::Membership(Membership::new_with_defaults(sets, [])),
+        }
+    });
+    let (vote, entries) = (Vote::new_committed(1, 3), entries.collect());
+    let request = AppendRequest { vote, prev_log_id: None, entries, leader_commit: Some(at(1)) };
+    group.member.replica.append(request).await.expect("appends");
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let address = crate::Address { socket: listener.local_addr().expect("is bound"), store: String::new() };
+    let serving = host.clone();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let (identity, level) = (spline_wire::Identity::default(), spline_types::Level::FIRST);
+            let Ok((sender, mut receiver)) = spline_wire::accept(stream, &identity, level, PATIENCE).await
+            else {
+                continue;
+            };
+            while let Ok(Some(frame)) = receiver.next().await {
+                serving.handle(frame, &sender).await;
+            }
+        }
+    });
+    (host, group, address)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_alone_has_logged_its_removal_completes_it() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let log: [&[&[u64]]; 3] = [&[&[1, 2]], &[&[1, 2], &[2]], &[&[2]]];
+    let (leaving, _, one) = left_with(dir.path(), 1, &log).await;
+    let (staying, group, two) = left_with(dir.path(), 2, &log[..2]).await;
+
+    let book = HashMap::from([(NodeId(1).host(), one), (NodeId(2).host(), two)]);
+    [&leaving, &staying].into_iter().for_each(|host| host.set_addresses(book.clone()));
+    until("the other leads alone", &group, |group| {
+        let status = group.status();
+        status.role == Role::Leader && status.voters == [NodeId(2)]
+    })
+    .await;
+
+    leaving.shutdown().await;
+    staying.shutdown().await;
 }

@@ -96,8 +96,8 @@ impl Adapter {
     }
 
     async fn flush(&mut self, batch: &mut Batch) -> io::Result<()> {
-        let Some(last) = batch.commands.last().map(|(at, _)| at.index) else { return Ok(()) };
-        self.log.wait_durable(last).await?;
+        let Some(last) = batch.commands.last().map(|(at, _)| *at) else { return Ok(()) };
+        self.log.wait_durable(last.index).await?;
         let count = batch.commands.len();
         let replayed = batch.commands.partition_point(|(at, _)| Some(at.index) <= self.replay_until);
         self.metrics.replayed.inc_by(replayed as u64);
