@@ -82,7 +82,7 @@ pub enum Order {
         /// The descriptor.
         fd: Option<OwnedFd>,
     },
-    /// Start or pause serving a queue.
+    /// Start or pause serving a queue. A pause is carried out once all chains that were offered before it are answered and flushed.
     Enable {
         /// The queue.
         queue: u16,

@@ -201,8 +201,7 @@ impl Queue {
             }
             queue.orphans.reverse();
         }
-        // A killed process may have written the ring without marking it.
-        queue.log(0, queue.rings.used.length());
+        queue.log_used_ring();
         Ok(queue)
     }
 
@@ -210,6 +209,13 @@ impl Queue {
     pub fn remap(&mut self, memory: &Arc<GuestMemory>, rings: Rings) {
         self.memory = Arc::clone(memory);
         self.rings = rings;
+        // QEMU gives a new process the dirty log only after it has started the queues.
+        self.log_used_ring();
+    }
+
+    /// Marks the whole used ring, because a killed process may have written it without marking it.
+    fn log_used_ring(&self) {
+        self.log(0, self.rings.used.length());
     }
 
     /// The guest's memory for new chains.
@@ -237,7 +243,8 @@ impl Queue {
         !self.orphans.is_empty() || self.available() != self.next_available
     }
 
-    fn available(&self) -> u16 {
+    /// The index after the last chain that the guest has offered.
+    pub fn available(&self) -> u16 {
         // Acquire: everything that the guest wrote before the index is visible after this load.
         self.rings.available.load_u16(2, Ordering::Acquire)
     }

@@ -6,7 +6,7 @@
 //!
 //! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and answers them, over [`served`] queues.
 //! `link` sends requests to the gateway; `file` carries them out instead if the gateway has lent the volume's file. [`polling`] decides
-//! how long the worker polls the queues before it sleeps. `stop` flushes before a queue stops.
+//! how long the worker polls the queues before it sleeps. `stop` flushes before a queue stops or pauses.
 //!
 //! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it marked as used. `no_late_duplicate`: when
 //! a front-end disconnects, its requests are waited for. If the link was lost meanwhile, the worker sends a probe on the next link; the
@@ -369,18 +369,25 @@ impl Worker {
         open.filter_map(|served| served.queue.listen().then_some(())).count() > 0
     }
 
-    /// Reports queues that have stopped, and the end of an abandoned connection's requests.
+    /// Reports queues that have stopped or paused, and the end of an abandoned connection's requests.
     fn finish(&mut self) {
         self.setup.metrics.inflight.set(self.table.len() as i64);
         if let Carrier::Ring(ring) = &mut self.carrier {
             self.setup.metrics.link_wakeups.inc_by(ring.link().new_bells());
         }
-        let stopped = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
-        let stopped: Vec<u16> = stopped.map(|(queue, _)| *queue).collect();
-        for queue in stopped {
-            if let Some(served) = self.queues.remove(&queue) {
+        let flushed = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
+        let flushed: Vec<u16> = flushed.map(|(queue, _)| *queue).collect();
+        for queue in flushed {
+            let Some(mut served) = self.queues.remove(&queue) else { continue };
+            if served.pausing.take().is_some() {
+                self.report(Done::Other);
+            }
+            if served.stopping {
                 self.report(Done::Stopped { queue, next_available: served.queue.next_available() });
                 served.end(&self.poller);
+            } else {
+                served.last_flush = LastFlush::Due;
+                self.queues.insert(queue, served);
             }
         }
         if self.abandoning && self.table.is_empty() {

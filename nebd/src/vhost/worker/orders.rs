@@ -41,8 +41,9 @@ impl Worker {
                 }
             }
             Order::Enable { queue, enabled } => {
-                if let Some(served) = self.queues.get_mut(&queue) {
-                    served.enable(enabled);
+                // `finish` reports the end of a pause.
+                if self.queues.get_mut(&queue).is_some_and(|served| !served.enable(enabled)) {
+                    return;
                 }
             }
             Order::Memory { memory, rings } => {
@@ -100,6 +101,9 @@ impl Worker {
     /// The front-end has disconnected. Its memory is not touched any more: unsent requests are forgotten, sent ones are waited for.
     pub(super) fn abandon(&mut self) {
         for (_, served) in std::mem::take(&mut self.queues) {
+            if served.pausing.is_some() {
+                self.report(Done::Other);
+            }
             served.end(&self.poller);
         }
         let nothing_open = self.table.is_empty();

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// How long a front-end may take to map a part of the guest's memory again after it has unmapped it.
 const REARRANGED_WITHIN: Duration = Duration::from_millis(100);
 
-/// How far the flush is that a queue needs before it stops.
+/// How far the flush is that a queue needs before it stops or pauses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LastFlush {
     /// Not begun.
@@ -44,6 +44,8 @@ pub struct Served {
     pub broken: bool,
     /// The queue stops once all fetched requests are answered.
     pub stopping: bool,
+    /// The queue is being disabled. The chains before this available index are answered first.
+    pub pausing: Option<u16>,
     /// The flush that follows those requests.
     pub last_flush: LastFlush,
     /// Writes must be durable when they are answered, because the driver has not accepted FLUSH.
@@ -67,6 +69,7 @@ impl Served {
             outside_since: None,
             broken: false,
             stopping: false,
+            pausing: None,
             last_flush: LastFlush::Due,
             writethrough: start.features & FLUSH == 0,
             kick: None,
@@ -119,10 +122,25 @@ impl Served {
         Ok(())
     }
 
-    /// Enables or disables the queue (VHOST_USER_SET_VRING_ENABLE).
-    pub fn enable(&mut self, enabled: bool) {
+    /// Enables or disables the queue (VHOST_USER_SET_VRING_ENABLE). Returns false if that is done only after a pause has ended.
+    ///
+    /// cloud-hypervisor migrates without stopping its queues. It disables them, and the destination continues at the available index. So
+    /// whatever the guest has offered must be answered here, also if it was not fetched yet.
+    pub fn enable(&mut self, enabled: bool) -> bool {
+        let pauses = self.enabled && !enabled && self.pausing.is_none();
+        if pauses {
+            self.pausing = Some(self.queue.available());
+        }
         self.enabled = enabled;
         self.was_enabled |= enabled;
+        !pauses
+    }
+
+    /// Whether a chain that was offered before the pause is still to be fetched.
+    fn has_offered(&self) -> bool {
+        let is_left =
+            |end| self.queue.orphans() > 0 || (self.queue.next_available() != end && self.queue.has_work());
+        !self.broken && !self.stopping && self.pausing.is_some_and(is_left)
     }
 
     /// Whether the queue has no descriptor for notifications and must be polled.
@@ -134,7 +152,7 @@ impl Served {
     pub fn is_open(&self) -> bool {
         // Requests that an earlier process fetched must be answered before the queue may stop.
         let left = self.stopping && self.was_enabled && self.queue.orphans() > 0;
-        !self.broken && (left || (self.enabled && !self.stopping))
+        !self.broken && (left || (self.enabled && !self.stopping) || self.has_offered())
     }
 
     /// Whether looking for chains is worth while: the next one does not wait for memory.
@@ -142,10 +160,13 @@ impl Served {
         self.is_open() && self.outside_since.is_none()
     }
 
-    /// Whether it was told to stop and has no unanswered request left.
+    /// Whether it was told to stop or pause, and has no unanswered request left.
     pub fn is_drained(&self) -> bool {
         let nothing_left = self.queue.orphans() == 0 || self.broken || !self.was_enabled;
-        self.stopping && self.queue.open() == 0 && nothing_left
+        (self.stopping || self.pausing.is_some())
+            && self.queue.open() == 0
+            && nothing_left
+            && !self.has_offered()
     }
 
     /// Takes the guest's notification.

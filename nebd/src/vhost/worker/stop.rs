@@ -1,4 +1,4 @@
-//! The flush before a queue stops.
+//! The flush before a queue stops or pauses.
 //!
 //! Part of the worker. A front-end sends no flush when its guest moves to another host, which cannot read this host's cache. Every stop
 //! flushes, not only one with a dirty log: a guest that is paused first migrates without another message. Must not know: the link.
@@ -9,7 +9,7 @@ use crate::vhost::asked::Asked;
 use spline_types::{BlockOp, ByteRange, Fault};
 
 impl Worker {
-    /// Asks for a flush for each stopping queue whose requests are answered, if the cache may hold anything.
+    /// Asks for a flush for each stopping or pausing queue whose requests are answered, if the cache may hold anything.
     pub(super) fn begin_last_flushes(&mut self) {
         for (queue, served) in &mut self.queues {
             if !served.is_drained() || served.last_flush != LastFlush::Due {

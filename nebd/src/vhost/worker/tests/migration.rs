@@ -42,7 +42,7 @@ impl Place {
     /// Checks that nothing is reported during a whole turn of the worker.
     fn is_silent(&mut self) {
         for _ in 0..2 {
-            self.orders.put(Order::Enable { queue: 0, enabled: true });
+            self.orders.put(Order::Bell { queue: 0, bell: Bell::Error, fd: None });
             assert_eq!(self.done(), Done::Other);
         }
     }
@@ -88,6 +88,71 @@ fn a_stop_waits_for_requests_and_then_for_a_flush_while_gateways_come_and_go() {
     place.is_silent();
     place.complete(BlockOp::Flush, Completion::Done(()));
     assert_eq!(place.done(), Done::Stopped { queue: 0, next_available: 2 });
+}
+
+/// cloud-hypervisor disables the queue, takes the last dirty log, and starts the destination at the available index.
+#[test]
+fn a_queue_is_disabled_when_all_that_was_offered_is_answered_and_flushed() {
+    let mut place = Place::cached();
+    place.begin_log();
+    place.write(4, 0, 0, 512);
+    let (under_way, _) = place.link.request();
+    // The guest is paused before it can notify of this one.
+    let header = place.header(8, 1, 1);
+    place.driver.chain(8, &[(header, 16, false), (BUFFERS, 512, false), (STATUS + 8, 1, true)]);
+    place.driver.offer(8);
+
+    place.orders.put(Order::Enable { queue: 0, enabled: false });
+    place.complete(BlockOp::Write, Completion::Done(()));
+    place.is_silent();
+    place.write(12, 2, 0, 512);
+    place.link.done(under_way.id, &[]);
+    let (flush, _) = place.link.request();
+    assert_eq!(flush.op, BlockOp::Flush, "what is offered later waits");
+    assert!(!place.reports.take().iter().any(|report| matches!(report, Report::Obeyed { .. })));
+    place.link.done(flush.id, &[]);
+    assert_eq!((place.done(), place.driver.used()), (Done::Other, vec![(8, 1), (4, 1)]));
+
+    // The migration is cancelled, and the guest continues.
+    place.orders.put(Order::Enable { queue: 0, enabled: true });
+    assert_eq!(place.done(), Done::Other);
+    place.complete(BlockOp::Write, Completion::Done(()));
+    assert_eq!(place.used(), [(12, 1)]);
+    place.orders.put(Order::Stop { queue: 0 });
+    place.complete(BlockOp::Flush, Completion::Done(()));
+    assert_eq!(place.done(), Done::Stopped { queue: 0, next_available: 4 });
+}
+
+#[test]
+fn a_pause_is_reported_also_if_the_front_end_leaves_or_the_process_ends() {
+    let stopped = Done::Stopped { queue: 0, next_available: 1 };
+    for (order, done) in [(Order::Abandon, Done::Abandoned), (Order::Stop { queue: 0 }, stopped)] {
+        let mut place = Place::serving();
+        place.write(0, 0, 0, 512);
+        let (request, _) = place.link.request();
+        place.orders.put(Order::Enable { queue: 0, enabled: false });
+        place.is_silent();
+
+        place.orders.put(order);
+        if done == Done::Abandoned {
+            place.complete(BlockOp::Flush, Completion::Done(()));
+        } else {
+            place.is_silent();
+        }
+        place.link.done(request.id, &[]);
+        assert_eq!([place.done(), place.done()], [Done::Other, done]);
+    }
+}
+
+#[test]
+fn a_log_that_comes_after_the_start_gets_the_used_ring() {
+    let mut place = Place::serving();
+    place.orders.put(Order::Enable { queue: 0, enabled: false });
+    assert_eq!(place.done(), Done::Other);
+
+    let mut bits = [0];
+    place.begin_log().read_exact_at(&mut bits, 0).expect("reads");
+    assert_eq!(bits, [1 << 1]);
 }
 
 #[test]
