@@ -10,6 +10,7 @@ use crate::args;
 use crate::export;
 use crate::nebd::Listen;
 use crate::nebd::status::{self, ExportStatus, Kind};
+use crate::output::Output;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
@@ -75,20 +76,21 @@ pub struct Listed {
 /// Why not, with the remedy.
 pub fn map(wanted: args::Export, device: Option<Device>) -> anyhow::Result<Mapped> {
     let volume = wanted.volume.clone();
-    let (device, export) = start(wanted, device, true)?;
+    let (device, export) = start(wanted, device, &[], true)?;
     Ok(Mapped::new(volume, device, export))
 }
 
 /// Maps all volumes of a tab. Under systemd it does not wait for them: the cluster may need longer than this host to start.
 ///
+/// Prints the devices, and each line that can not be carried out.
+///
 /// # Errors
-/// The first line that can not be carried out. The others are, all the same.
-pub fn map_all(wanted: args::MapAll) -> anyhow::Result<Vec<Mapped>> {
-    let (mut mapped, mut failed) = (Vec::new(), None);
-    let mut rows = tab::read(&wanted.tab)?;
+/// If there is such a line. The others are carried out all the same.
+pub fn map_all(wanted: args::MapAll, output: Output) -> anyhow::Result<()> {
+    let (mut rows, named) = (tab::read(&wanted.tab)?, tab::named_devices(&wanted.tab));
     // Those without a device get what the others leave.
-    rows.sort_by_key(|row| row.device.is_none());
-    for row in rows {
+    rows.sort_by_key(|row| row.as_ref().is_ok_and(|row| row.device.is_none()));
+    let map = |row: tab::Row| {
         let export = args::Export {
             volume: row.volume.clone(),
             read_only: row.read_only,
@@ -99,22 +101,30 @@ pub fn map_all(wanted: args::MapAll) -> anyhow::Result<Vec<Mapped>> {
             gateway: wanted.gateway.clone(),
             runtime_dir: wanted.runtime_dir.clone(),
         };
-        match start(export, row.device, false) {
-            Ok((device, export)) => mapped.push(Mapped::new(row.volume, device, export)),
-            Err(error) => {
-                let error = error.context(format!("volume={}", row.volume));
-                eprintln!("spline: {error:#}");
-                failed = failed.or(Some(error));
-            }
-        }
-    }
-    failed.map_or(Ok(mapped), Err)
+        crate::transfer::warn_unless_raw(&row.volume, output);
+        let (device, export) = start(export, row.device, &named, false)
+            .with_context(|| format!("{}: line {}: volume={}", wanted.tab.display(), row.line, row.volume))?;
+        Ok(Mapped::new(row.volume, device, export))
+    };
+
+    let lines = rows.len();
+    let results = rows.into_iter().map(|row| row.and_then(map).inspect_err(|error| output.fail(error)));
+    let mapped: Vec<Mapped> = results.flatten().collect();
+    output.print(&mapped, |all| all.iter().map(|it| format!("{} {}\n", it.device, it.volume)).collect())?;
+    ensure!(
+        mapped.len() == lines,
+        "not all lines are mapped, mend those above and run this again: mapped={} lines={lines}",
+        mapped.len()
+    );
+    Ok(())
 }
 
-/// Starts a nebd for the volume's device, unless there is one. Returns the export if `waits` is set, or if it serves already.
+/// Starts a nebd for the volume's device, unless there is one. If none is named, it takes a free one that is not `reserved`. Returns the
+/// export if `waits` is set, or if it serves already.
 fn start(
     wanted: args::Export,
     device: Option<Device>,
+    reserved: &[Device],
     waits: bool,
 ) -> anyhow::Result<(Device, Option<ExportStatus>)> {
     ensure!(
@@ -136,7 +146,7 @@ fn start(
     }
     let device = match device.or(there) {
         Some(device) => device,
-        None => Device::unused(unit::is_used)?,
+        None => Device::unused(|device| reserved.contains(&device) || unit::is_used(device))?,
     };
     if let Some(taken) = device.taken().filter(|taken| taken.backend != backend(&wanted.volume)) {
         let what = volume(&taken.backend).unwrap_or("something else");

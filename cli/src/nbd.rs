@@ -70,9 +70,7 @@ pub fn run(command: args::Nbd, output: Output) -> anyhow::Result<()> {
             let unmapped = device::unmap_all(patience, &runtime_dir)?;
             output.print(&unmapped, |all| all.iter().map(device::Unmapped::line).collect())
         }
-        args::Nbd::MapAll(wanted) => output.print(&device::map_all(wanted)?, |mapped| {
-            mapped.iter().map(|mapped| format!("{} {}\n", mapped.device, mapped.volume)).collect()
-        }),
+        args::Nbd::MapAll(wanted) => device::map_all(wanted, output),
         args::Nbd::Client(command) => crate::nbd_tls::client(command, output),
         args::Nbd::Certify(wanted) => crate::nbd_tls::certify(wanted, output),
         args::Nbd::Xml(wanted) => crate::libvirt::print::nbd(&wanted, output),
