@@ -123,7 +123,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 39] = [
+    pub const KINDS: [&'static str; 40] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -160,6 +160,7 @@ impl Warning {
         "plain",
         "copied_key",
         "moved_disk",
+        "worker_role",
         "no_certificate",
         "replacing",
         "key_missing",

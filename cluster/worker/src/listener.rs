@@ -25,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let mut door = Door::new(listener, spline_trust::current(), &[Role::Gateway]);
+    let mut door = Door::new(listener, spline_trust::current(), &[Role::Gateway, Role::Worker]);
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {

@@ -72,6 +72,7 @@ fn remedied(kind: &str) -> &str {
         "plain" => "nobody speaks plain text any more",
         "copied_key" => "nobody shows an old or unknown certificate any more",
         "moved_disk" => "every chunkserver runs on its own host",
+        "worker_role" => "no worker runs on a host without that role any more",
         "no_certificate" => "the leading metadata server has a certificate",
         "replacing" => "the replacement of the authority waits for nobody",
         "key_missing" => "the metadata servers have the authority's key",

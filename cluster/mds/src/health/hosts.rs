@@ -72,6 +72,13 @@ impl Condition {
             );
             self.warn_about("moved_disk", id.to_string(), text);
         }
+        for host in view.workers_without_role().into_iter().take(LINES_MAX) {
+            let text = format!(
+                "host {host} runs a worker but lacks that role, so other hosts refuse it: stop it, or run spline host add {host} --role \
+                 worker, and its line there"
+            );
+            self.warn_about("worker_role", host.to_string(), text);
+        }
         if let Some(trouble) = &view.reports.own.trouble {
             self.warn_about(
                 "no_certificate",

@@ -170,7 +170,11 @@ impl pb::cluster_server::Cluster for Service {
         let term = self.term().await?;
         self.serve("cluster.upgrade", async {
             self.members.know_newest_level()?;
+            if !asked.force {
+                crate::hosts::workers::require_newest(&term.context)?;
+            }
             let (from, level) = term.cluster.raise_level(asked.force).await?;
+            self.hosts.introduce_worker_role(&term.context).await;
             Ok(pb::UpgradeClusterReply { level: level.get(), from: from.get() })
         })
         .await
