@@ -154,6 +154,7 @@ impl Warning {
         "backup_unserved",
         "task_failed",
         "schedule_failed",
+        "schedule_stale",
         "backup_damaged",
         "backup_mismatch",
         "open",

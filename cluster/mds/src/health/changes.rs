@@ -66,6 +66,7 @@ fn remedied(kind: &str) -> &str {
         "backup_unserved" => "no restored volume lacks a worker any more",
         "task_failed" => "no failure of a task is left",
         "schedule_failed" => "no schedule fails any more",
+        "schedule_stale" => "every schedule from before the restore of the metadata is set again",
         "backup_damaged" => "no damage in backup stores is left to report",
         "backup_mismatch" => "the alarm of a backup's comparison was dismissed",
         "open" => "the cluster is closed",
