@@ -28,7 +28,7 @@ struct Flags {
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<Listen>,
     /// Bytes per second that backups and flattens copy together, such as 50M; 0: no limit
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = spline_process::config::rate::parse)]
     task_rate: Option<ByteSize>,
     /// Serve metrics over HTTP here
     #[arg(long, value_name = "ADDRESS")]
