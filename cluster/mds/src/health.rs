@@ -123,7 +123,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 40] = [
+    pub const KINDS: [&'static str; 41] = [
         "no_copysets",
         "starting",
         "unavailable",
