@@ -5,7 +5,7 @@
 use anyhow::{Error, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 use spline_backup::Keys;
-use spline_process::config::{address, size};
+use spline_process::config::{address, rate, size};
 use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ pub struct Config {
     /// Tasks that run at once. With 0 the worker only serves reads and answers questions.
     pub tasks: u32,
     /// Bytes per second that all backups and flattens of this worker copy together; 0: no limit.
-    #[serde(with = "size")]
+    #[serde(with = "rate")]
     pub task_rate: ByteSize,
     /// Memory for data of backups that restored volumes read.
     #[serde(with = "size")]
