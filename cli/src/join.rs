@@ -6,12 +6,10 @@
 use crate::output::{Output, WrongUsage, list};
 use anyhow::{Context, anyhow, bail};
 use spline_trust::{HostDir, HostLock, Token, TrustError};
-use std::io::{BufRead, ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Most bytes that are read in search of a token, which has 70.
-const LINE_BYTES_MAX: u64 = 1024;
 /// Longest wait for a server of this host that renews the key, which takes one call.
 const LOCK_LIMIT: Duration = Duration::from_secs(15);
 /// Time between two attempts to get the lock.
@@ -70,11 +68,7 @@ pub async fn run(wanted: Join, trust_dir: &Path, output: Output) -> anyhow::Resu
 /// Not left to clap, whose error would repeat the secret.
 fn read_token(mut text: String) -> anyhow::Result<Token> {
     if text == "-" {
-        text.clear();
-        std::io::stdin()
-            .lock()
-            .take(LINE_BYTES_MAX)
-            .read_line(&mut text)
+        text = spline_process::text::first_line(std::io::stdin().lock())
             .context("can not read the token from standard input")?;
     }
     text.parse().map_err(|error: TrustError| WrongUsage(error.to_string()).into())
