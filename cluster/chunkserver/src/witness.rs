@@ -12,8 +12,8 @@ use crate::fence::eras::Eras;
 use crate::heartbeat::book::{Place, resolve};
 use catalogue::Catalogue;
 use spline_raft::{GroupStatus, LogPosition, NodeId, Role};
-use spline_types::limits::{CHUNK_BYTES, SEGMENT_CHUNKS};
-use spline_types::{ChunkRange, CopysetId, Epoch, VolumeId};
+use spline_types::limits::{CHUNK_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
+use spline_types::{ChunkRange, CopysetId, Cover, Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -69,10 +69,28 @@ struct Stored {
     /// By segment, a bit for each chunk that the volume or a snapshot has.
     chunks: HashMap<u32, u64>,
     eras: Option<Eras>,
-    /// The index after the last chunk with a cover.
+    /// The index after the last chunk with a cover; 0 if it never was a clone.
     covers_end: u32,
-    /// Living chunks whose cover has no gap, except at its end, where the layer may have ended.
-    covered: u32,
+    /// By segment, a bit for each living chunk whose cover has no gap, as a flatten leaves it.
+    whole: HashMap<u32, u64>,
+}
+
+impl Stored {
+    fn add(&mut self, index: u32, cover: Option<&Cover>, is_kept: bool) {
+        if u64::from(index) >= VOLUME_BYTES_MAX / u64::from(CHUNK_BYTES) {
+            // Beyond the largest volume lies only the cover by which a gateway marks a clone.
+            self.covers_end = self.covers_end.max(cover.is_some().into());
+            return;
+        }
+
+        let (segment, bit) = (index / SEGMENT_CHUNKS, 1 << (index % SEGMENT_CHUNKS));
+        *self.chunks.entry(segment).or_default() |= bit;
+        let Some(cover) = cover else { return };
+        self.covers_end = self.covers_end.max(index + 1);
+        if !is_kept && cover.gaps(ChunkRange::whole()).next().is_none() {
+            *self.whole.entry(segment).or_default() |= bit;
+        }
+    }
 }
 
 /// The task of one chunkserver.
@@ -205,16 +223,9 @@ fn inventory(
     let is_wanted = |volume: &VolumeId| only.is_empty() || only.contains(volume);
     let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, Stored>::new());
     for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
-        let (index, stored) = (key.chunk.index.get(), volumes.entry(key.chunk.volume).or_default());
-        *stored.chunks.entry(index / SEGMENT_CHUNKS).or_default() |= 1 << (index % SEGMENT_CHUNKS);
-        if let Some(map) = store.visit(key).map(|chunk| chunk.map())
-            && let Some(cover) = &map.history.cover
-        {
-            stored.covers_end = index + 1;
-            let is_whole =
-                || cover.gaps(ChunkRange::whole()).all(|gap| gap.offset() > 0 && gap.end() == CHUNK_BYTES);
-            stored.covered += u32::from(!key.is_kept() && is_whole());
-        }
+        let map = store.visit(key).map(|chunk| chunk.map());
+        let cover = map.as_ref().and_then(|map| map.history.cover.as_deref());
+        volumes.entry(key.chunk.volume).or_default().add(key.chunk.index.get(), cover, key.is_kept());
     }
     let fence = copyset.shared().fence.read().expect("no panic under the lock");
     for (volume, mark) in fence.marks().iter().filter(|(volume, _)| is_wanted(volume)) {
@@ -225,4 +236,27 @@ fn inventory(
     }
     let deleted = fence.deleted().iter().copied().filter(is_wanted).collect();
     Inventory { copyset: id, is_complete, status, volumes, deleted }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_living_chunk_without_any_gap_is_whole() {
+        let (mut stored, mut begun) = (Stored::default(), Cover::NONE);
+        begun.add(ChunkRange::new(0, CHUNK_BYTES - 4096).expect("a range"));
+        stored.add(0, Some(&begun), false);
+        stored.add(1, Some(&Cover::ALL), true);
+        stored.add(2, Some(&Cover::ALL), false);
+        stored.add(3, None, false);
+        assert_eq!((stored.chunks, stored.covers_end, stored.whole), ([(0, 15)].into(), 3, [(0, 4)].into()));
+    }
+
+    #[test]
+    fn the_mark_of_a_clone_is_a_cover_but_no_chunk() {
+        let mut stored = Stored::default();
+        stored.add(u32::MAX - 1, Some(&Cover::NONE), false);
+        assert_eq!((stored.chunks.len(), stored.covers_end), (0, 1));
+    }
 }

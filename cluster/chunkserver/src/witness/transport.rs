@@ -91,7 +91,7 @@ impl Mds {
     }
 }
 
-fn stored((id, Stored { epoch, chunks, eras, covers_end, covered }): (VolumeId, Stored)) -> pb::StoredVolume {
+fn stored((id, Stored { epoch, chunks, eras, covers_end, whole }): (VolumeId, Stored)) -> pb::StoredVolume {
     let eras = eras.as_ref();
     pb::StoredVolume {
         id: id.get(),
@@ -108,7 +108,8 @@ fn stored((id, Stored { epoch, chunks, eras, covers_end, covered }): (VolumeId, 
             era: era.get(),
         }),
         covers_end,
-        covered_chunks: covered,
+        covered_chunks: whole.values().map(|chunks| chunks.count_ones()).sum(),
+        whole_chunks: whole,
     }
 }
 

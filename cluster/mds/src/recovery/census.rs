@@ -8,7 +8,7 @@ use crate::config::REPLICAS_MAX;
 use crate::state::MetaState;
 use crate::state::record::{Chunkserver, Volume};
 use crate::state::recovery::{Covers, Found, Group, Past, Step, Writer};
-use spline_types::{ChunkserverId, CopysetId, Epoch, ReplicaId, VolumeId, VolumeName};
+use spline_types::{ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most segments or volumes in one step, which then has some hundred kilobytes.
@@ -47,7 +47,18 @@ pub struct Inventory {
     /// Those of the volumes that have had eras.
     pub pasts: Vec<Past>,
     /// Those that have covers.
-    pub covers: Vec<Covers>,
+    pub covers: Vec<Covered>,
+}
+
+/// The covers of a volume.
+#[derive(Clone, Debug, Default)]
+pub struct Covered {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The index after the last chunk with a cover.
+    pub end: u32,
+    /// By segment, a bit for each living chunk that is covered to its end.
+    pub whole: BTreeMap<u32, u64>,
 }
 
 /// For whom a census waits.
@@ -101,7 +112,7 @@ pub struct Census {
     volumes: BTreeMap<VolumeId, Stored>,
     deleted: BTreeSet<VolumeId>,
     pasts: BTreeMap<VolumeId, Past>,
-    covers: BTreeMap<VolumeId, BTreeMap<CopysetId, Covers>>,
+    covers: BTreeMap<VolumeId, BTreeMap<CopysetId, Covered>>,
 }
 
 impl Holdings {
@@ -258,13 +269,7 @@ impl Census {
         if state.is_recovering() {
             let pasts: Vec<_> = self.pasts.values().cloned().collect();
             steps.extend(pasts.chunks(STEP_PASTS).map(|some| Step::Pasts(some.to_vec())));
-            let sum = |one: Covers, other: Covers| Covers {
-                end: one.end.max(other.end),
-                whole: one.whole.saturating_add(other.whole),
-                ..one
-            };
-            let covers: Vec<_> =
-                self.covers.values().filter_map(|of| of.values().copied().reduce(sum)).collect();
+            let covers: Vec<_> = self.covers.iter().map(|(id, told)| covers(state, *id, told)).collect();
             steps.extend(covers.chunks(STEP_ITEMS).map(|some| Step::Covers(some.to_vec())));
             steps.push(self.end(state, replicas));
         }
@@ -306,6 +311,26 @@ impl Census {
         let hurt = state.volumes().filter(is_hurt).map(name).collect();
         let at_risk = state.volumes().filter(is_at_risk).map(name).collect();
         Loss { missing, hurt, at_risk }
+    }
+}
+
+/// Joins what the copysets have told of a volume's covers. Chunks outside its layer do not count: they were written while that was lost.
+fn covers(state: &MetaState, volume: VolumeId, told: &BTreeMap<CopysetId, Covered>) -> Covers {
+    let mut whole = BTreeMap::<u32, u64>::new();
+    for (index, chunks) in told.values().flat_map(|covered| &covered.whole) {
+        *whole.entry(*index).or_default() |= chunks;
+    }
+
+    let count_if_whole = |(index, count): (SegmentIndex, u32)| {
+        (whole.get(&index.get()).map_or(0, |chunks| chunks.trailing_ones()) >= count).then_some(count)
+    };
+    let layer = state.owner(volume).and_then(|row| row.lineage.layer.as_ref());
+    Covers {
+        volume,
+        end: told.values().map(|covered| covered.end).max().unwrap_or(0),
+        whole: layer
+            .and_then(|layer| layer.chunk_counts().map(count_if_whole).sum::<Option<u32>>())
+            .unwrap_or(0),
     }
 }
 

@@ -4,13 +4,13 @@ use super::{Service, name};
 use crate::cluster::orders::Place;
 use crate::context::Context;
 use crate::ledger::Revision;
-use crate::recovery::census::{Holdings, Inventory};
+use crate::recovery::census::{Covered, Holdings, Inventory};
 use crate::recovery::{self, catalogue};
 use crate::refusal::Refusal;
 use crate::session::check_gateway;
 use crate::state::MetaState;
 use crate::state::record::{Gateway, Segment};
-use crate::state::recovery::{Claim, Covers, Group, Past, Rollback, Testimony, ToldLayer};
+use crate::state::recovery::{Claim, Group, Past, Rollback, Testimony, ToldLayer};
 use crate::state::snapshots::SnapshotId;
 use crate::volume::check_size;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -172,11 +172,11 @@ fn past(stored: &pb::StoredVolume) -> Option<Past> {
     })
 }
 
-fn covers(stored: &pb::StoredVolume) -> Option<Covers> {
-    (stored.covers_end > 0).then(|| Covers {
+fn covers(stored: &pb::StoredVolume) -> Option<Covered> {
+    (stored.covers_end > 0).then(|| Covered {
         volume: VolumeId::new(stored.id),
         end: stored.covers_end,
-        whole: stored.covered_chunks,
+        whole: stored.whole_chunks.clone().into_iter().collect(),
     })
 }
 

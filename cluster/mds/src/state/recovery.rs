@@ -298,7 +298,8 @@ impl MetaState {
         self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());
         self.put_volume(volume);
         if !self.is_recovering() {
-            // It may have more copysets now.
+            // It may be larger and have more copysets now.
+            self.grow_lost_layer(id);
             self.order_list(id);
         }
     }

@@ -60,6 +60,7 @@ impl MetaState {
     }
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size: u64) -> Outcome {
+        self.may_grow(id, size)?;
         let volume = self.volume_mut(id)?;
         if size < volume.size {
             return Err(Refusal::precondition(format!(
@@ -68,6 +69,7 @@ impl MetaState {
             )));
         }
         volume.size = size;
+        self.grow_lost_layer(id);
         Ok(Answer::Done)
     }
 

@@ -1,9 +1,10 @@
 //! Snapshots, rollbacks and clones of which the backup knows nothing, or too much.
 
 use super::*;
+use crate::recovery::census::Covered;
 use crate::state::agenda::{AgendaCommand, Work};
-use crate::state::recovery::{Covers, Past, Rollback, ToldLayer};
-use crate::state::snapshots::{Done, Order, SnapshotCommand, SnapshotId};
+use crate::state::recovery::{Past, Rollback, ToldLayer};
+use crate::state::snapshots::{Cut, Done, Order, Part, SnapshotCommand, SnapshotId};
 
 const A: VolumeId = VolumeId::new(2);
 const B: VolumeId = VolumeId::new(3);
@@ -35,10 +36,11 @@ fn tells(copyset: u32, epoch: u64, past: Past, whole: Option<u32>) -> Holdings {
     let data = [(2, epoch, 0, 1 << copyset), (3, 5, 1, 1)];
     let mut holdings = leader(copyset, &data[..=usize::from(whole.is_some())]);
     holdings.inventories[0].pasts.push(past);
-    holdings.inventories[0].covers.extend(whole.map(|whole| Covers {
-        volume: VolumeId::new(3),
+    let bits = |count: u32| ((1u128 << count.min(64)) - 1) as u64;
+    holdings.inventories[0].covers.extend(whole.map(|whole| Covered {
+        volume: B,
         end: 65,
-        whole,
+        whole: [(0, bits(whole.saturating_sub(64))), (1, bits(whole))].into(),
     }));
     holdings
 }
@@ -126,6 +128,96 @@ fn a_known_clone_keeps_its_layer_and_gets_segments_unless_it_was_flattened() {
     assert_eq!([2, 3].map(|id| rig.state.segment_count(VolumeId::new(id))), [2, 2]);
     assert_eq!(restored(2, 128).volume(3).lineage.layer, None);
     assert!(restored(2, 127).volume(3).has_lost_layer());
+}
+
+fn upgraded(mut rig: Rig) -> Rig {
+    rig.state.apply(&Command::RaiseLevel { level: Level::WORKERS, force: true }).expect("raised");
+    rig
+}
+
+#[test]
+fn chunks_outside_the_layer_do_not_make_up_for_gaps_in_it() {
+    let mut told = tells(1, 5, past(4, 4, &[2]), Some(127));
+    told.inventories[0].covers[0].whole.insert(2, u64::MAX);
+    assert!(end(rig(&[volume(3, CLONE)]), told).volume(3).lineage.layered);
+}
+
+#[test]
+fn a_clone_that_is_covered_is_flat_although_the_copy_has_its_pin() {
+    let clone = r#"{"layered":true,"source":{"backup":"b"},
+        "layer":{"id":{"volume":9,"era":1},"size":2147483648,"segments":[[0,1]],"is_backup":true}}"#;
+    let pin = r#"{"pin":{"backup":{"store":"s","cluster":"c","volume":2,"id":"b"},"user":"u","created_ms":1,"layer":9}}"#;
+    let rows = [volume(3, clone), (Key::Agenda(crate::state::agenda::RowId(1)), pin.to_owned())];
+    let parent = |rig, whole| {
+        let rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(whole)));
+        rig.state.parent(rig.volume(3))
+    };
+    assert_eq!(parent(upgraded(rig(&rows)), 128), None);
+    assert_eq!(parent(upgraded(rig(&rows)), 127).as_deref(), Some("backup b"));
+    assert_eq!(parent(rig(&rows), 128).as_deref(), Some("backup b"), "as the build before applies it");
+}
+
+#[test]
+fn a_covered_clone_keeps_its_layer_for_a_rollback_that_is_due() {
+    let cut = r#"{"name":"s","stage":"listed","size":512,"created_ms":1,"layered":true}"#;
+    let errand = r#"[{"order":{"roll_back":{"snapshot":1,"epoch":5,"era":3}},"copysets":1,"left":[1]}]"#;
+    let rows = [
+        volume(3, &CLONE.replacen('{', r#"{"era":3,"#, 1)),
+        (Key::Snapshot(SnapshotId::new(3, 1)), cut.into()),
+        (Key::Errands(B), errand.into()),
+    ];
+    let rig = end(upgraded(rig(&rows)), tells(1, 5, past(4, 4, &[1]), Some(128)));
+    assert_eq!(layers(&rig), ["v2@s1"]);
+}
+
+#[test]
+fn a_lost_layer_of_unknown_size_grows_with_its_volume() {
+    let resize = |segments| Command::ResizeVolume { volume: B, size: segments * SEGMENT_BYTES };
+    let resized = |mut rig: Rig| {
+        rig.state.apply(&resize(5)).expect("resized");
+        let layer = rig.state.locate(rig.volume(3).lineage.layer.as_ref().expect("a layer"));
+        ((layer.size / SEGMENT_BYTES, layer.segments.len()), rig)
+    };
+    let told = || tells(1, 5, past(4, 4, &[2]), Some(1));
+    assert_eq!(resized(end(upgraded(rig(&[volume(3, CLONE)])), told())).0, (2, 2), "the copy has its size");
+    assert_eq!(resized(end(rig(&[]), told())).0, (2, 2), "as the build before applies it");
+
+    let (grown, mut rig) = resized(end(upgraded(rig(&[])), told()));
+    assert_eq!(grown, (5, 5));
+    let gateway = crate::state::record::Gateway { level: Level::WORKERS, .."h".into() };
+    let open = Command::OpenSession { volume: B, epoch: Epoch::new(5), gateway, resumes: false, now_ms: 1 };
+    rig.state.apply(&open).expect("opened");
+    assert_eq!(rig.state.apply(&resize(6)).map_err(|refusal| refusal.kind), Err(RefusalKind::InUse));
+}
+
+#[test]
+fn a_gateway_that_tells_late_of_no_layer_ends_the_loss() {
+    let mut rig = end(upgraded(rig(&[])), tells(1, 5, past(4, 1, &[]), Some(64)));
+    assert_eq!(rig.state.parent(rig.volume(3)).as_deref(), Some("(lost)"));
+    rig.log(open_clone(1, &[]));
+    assert_eq!(rig.state.parent(rig.volume(3)), None);
+}
+
+#[test]
+fn copysets_hear_of_a_cut_that_nobody_reads_or_writes() {
+    let orders_after_cut = |rig| {
+        let mut rig = end(rig, tells(1, 5, past(4, 4, &[1]), None));
+        let (order, copysets) = (rig.state.errands(A)[0].order.clone(), vec![CopysetId::new(1)]);
+        let Volume { epoch, lineage, .. } = rig.volume(2).clone();
+        let part = Part { id: SnapshotId { volume: A, era: lineage.era }, epoch, name: "new".parse().ok() };
+        let list = Order::Living { before: part.next_era(), eras: vec![Era::FIRST, lineage.era] };
+        let cut = Cut { parts: vec![part], scheduled: false, now_ms: 2 };
+        for command in [
+            SnapshotCommand::Done(vec![Done { volume: A, order, copysets }]),
+            SnapshotCommand::BeginCut(cut.clone()),
+            SnapshotCommand::FinishCut(cut),
+        ] {
+            rig.state.apply(&Command::Snapshots(command)).expect("applied");
+        }
+        Vec::from_iter(rig.state.orders_for(CopysetId::new(1)).map(|(_, order)| *order == list))
+    };
+    assert_eq!(orders_after_cut(upgraded(rig(&[]))), [true]);
+    assert!(orders_after_cut(rig(&[])).is_empty(), "as the build before applies it");
 }
 
 #[test]

@@ -127,7 +127,7 @@ impl MetaState {
     }
 
     /// Whether an order is a rollback that may not have ended. One has ended if the volume was opened or its snapshot was deleted.
-    fn is_due(&self, volume: VolumeId, order: &Order) -> bool {
+    pub(super) fn is_due(&self, volume: VolumeId, order: &Order) -> bool {
         let Order::RollBack { snapshot: era, epoch, .. } = *order else { return false };
         self.owner(volume).is_some_and(|row| row.epoch <= epoch)
             && (era < Era::FIRST || self.snapshot(SnapshotId { volume, era }).is_some())

@@ -10,7 +10,7 @@ use crate::state::MetaState;
 use crate::state::record::{Segment, Volume};
 use crate::state::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
-use spline_types::{CopysetId, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 
 impl ToldLayer {
     fn is_backup(&self) -> bool {
@@ -22,6 +22,21 @@ impl Volume {
     /// Whether a restore has not found out what it was cloned from.
     pub fn has_lost_layer(&self) -> bool {
         self.lineage.layer.as_ref().is_some_and(|layer| layer.id.volume == self.id)
+    }
+
+    /// Whether nobody has told even the size of its lost layer, so that it may reach beyond the volume as that was found.
+    fn has_unmeasured_layer(&self) -> bool {
+        self.lineage.layered && self.lineage.source == Some(Source::Snapshot(unknown_layer(self.id)))
+    }
+}
+
+impl Layer {
+    /// How many chunks a flatten covers in each segment, from its start.
+    pub fn chunk_counts(&self) -> impl Iterator<Item = (SegmentIndex, u32)> {
+        self.segments.iter().map(|index| {
+            let bytes = self.size.saturating_sub(u64::from(index.get()) * SEGMENT_BYTES).min(SEGMENT_BYTES);
+            (index, bytes.div_ceil(CHUNK_BYTES.into()) as u32)
+        })
     }
 }
 
@@ -62,6 +77,12 @@ impl MetaState {
         told: &Testimony,
         now_ms: u64,
     ) -> Result<(), Refusal> {
+        let is_guessed = self.volume(volume).is_some_and(Volume::has_unmeasured_layer);
+        if is_guessed && told.layers.is_empty() && self.format_level() >= Level::WORKERS {
+            // Its covers are those of a flatten, and its gateway has told too late for the census.
+            self.flattened(volume);
+        }
+
         let mut clone = volume;
         for layer in &told.layers {
             self.find_layer(layer, now_ms)?;
@@ -118,13 +139,20 @@ impl MetaState {
 
     pub(super) fn recover_covers(&mut self, &Covers { volume: id, end, whole }: &Covers) {
         let Some(volume) = self.owner(id).filter(|_| self.is_recovering()) else { return };
+        let is_covered = |layer: &Layer| whole >= layer.chunk_counts().map(|(_, count)| count).sum::<u32>();
         match &volume.lineage.layer {
-            Some(layer) if self.is_dead(layer) && u64::from(whole) >= chunks_of(layer) => {
+            Some(layer) if self.is_dead(layer) && is_covered(layer) => {
                 // A snapshot dies only when nothing needs it. A layer that is merely forgotten may lie below older snapshots.
                 if layer.is_backup || volume.has_lost_layer() {
                     self.flattened(id)
                 } else {
                     self.set_layer(id, None)
+                }
+            }
+            // No copyset knows of the end of a backup, so the row of its pin proves nothing.
+            Some(layer) if is_covered(layer) && self.format_level() >= Level::WORKERS => {
+                if !self.errands(id).iter().any(|errand| self.is_due(id, &errand.order)) {
+                    self.flattened(id);
                 }
             }
             None if volume.lineage.source.is_none() => {
@@ -137,10 +165,7 @@ impl MetaState {
                 };
                 let all = (0..size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new);
                 let segments = all.filter(|index| !is_flat || self.segment(id, *index).is_some()).collect();
-                self.set_layer(
-                    id,
-                    Some(Layer { id: SnapshotId::new(id.get(), 0), size, segments, is_backup: false }),
-                );
+                self.set_layer(id, Some(Layer { id: unknown_layer(id), size, segments, is_backup: false }));
                 if is_flat {
                     self.flattened(id);
                 }
@@ -156,12 +181,9 @@ impl MetaState {
         }
     }
 
-    /// Marks dead layers as lost, after eras were skipped. Places the segments of clones and layers that no copyset has named because
-    /// they have no data.
+    /// Marks dead layers as lost, after eras were skipped, and gives all layers their places.
     pub(super) fn end_layers(&mut self, all: &[VolumeId]) {
-        let usable: Vec<_> =
-            self.copysets().filter(|(id, row)| row.led && !self.is_given_up(*id)).map(|(id, _)| id).collect();
-        let mut places = usable.iter().copied().cycle();
+        let mut places = self.usable_copysets().into_iter().cycle();
         for id in all.iter().copied() {
             self.settle(id);
             let Some(lineage) = self.owner(id).map(|volume| &volume.lineage) else { continue };
@@ -171,25 +193,67 @@ impl MetaState {
                 layer.is_backup = false;
                 self.change_volume(id, |volume| volume.lineage.layer = Some(layer.clone()));
             }
-            for (volume, index) in
-                layer.segments.iter().flat_map(|index| [(id, index), (layer.id.volume, index)])
+            self.place_layer(id, &layer, &mut places);
+        }
+    }
+
+    /// Refuses to grow a volume whose lost layer would have to grow too, while it is open: a session keeps its layers.
+    pub(in crate::state) fn may_grow(&self, id: VolumeId, size: u64) -> Result<(), Refusal> {
+        let Some(volume) = self.volume(id).filter(|volume| self.lacks_layer_up_to(volume, size)) else {
+            return Ok(());
+        };
+        match volume.session.is_some() && !self.predates_restore(volume) {
+            false => Ok(()),
+            true => Err(Refusal::in_use(format!(
+                "the volume has lost its parent, which may have had data beyond its present end: end its exports, then resize it: name={}",
+                volume.name
+            ))),
+        }
+    }
+
+    /// Lets a lost layer of unknown size reach to the end of its volume, which was found only up to its last GiB with data. Otherwise
+    /// the rest of the parent would read as zeros.
+    pub(in crate::state) fn grow_lost_layer(&mut self, id: VolumeId) {
+        let Some(volume) = self.volume(id).filter(|volume| self.lacks_layer_up_to(volume, volume.size))
+        else {
+            return;
+        };
+        let Some(mut layer) = volume.lineage.layer.clone() else { return };
+        layer.size = volume.size;
+        layer.segments = (0..layer.size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new).collect();
+
+        let mut places = self.usable_copysets().into_iter().cycle();
+        self.place_layer(id, &layer, &mut places);
+        self.change_volume(id, |volume| volume.lineage.layer = Some(layer));
+        self.order_list(id);
+    }
+
+    fn lacks_layer_up_to(&self, volume: &Volume, size: u64) -> bool {
+        self.format_level() >= Level::WORKERS
+            && volume.has_unmeasured_layer()
+            && volume.lineage.layer.as_ref().is_some_and(|layer| layer.size < size)
+    }
+
+    fn usable_copysets(&self) -> Vec<CopysetId> {
+        self.copysets().filter(|(id, row)| row.led && !self.is_given_up(*id)).map(|(id, _)| id).collect()
+    }
+
+    /// Places the segments of a clone and of its layer that no copyset has named because they have no data.
+    fn place_layer(&mut self, clone: VolumeId, layer: &Layer, places: &mut impl Iterator<Item = CopysetId>) {
+        for (volume, index) in
+            layer.segments.iter().flat_map(|index| [(clone, index), (layer.id.volume, index)])
+        {
+            if self.owner(volume).is_some()
+                && self.segment(volume, index).is_none()
+                && let Some(segment) = Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))
             {
-                if self.owner(volume).is_some()
-                    && self.segment(volume, index).is_none()
-                    && let Some(segment) =
-                        Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))
-                {
-                    self.put_segment(volume, index, segment);
-                }
+                self.put_segment(volume, index, segment);
             }
         }
     }
 }
 
-/// How many chunks a flatten covers.
-fn chunks_of(layer: &Layer) -> u64 {
-    let bytes = |index: SegmentIndex| {
-        layer.size.saturating_sub(u64::from(index.get()) * SEGMENT_BYTES).min(SEGMENT_BYTES)
-    };
-    layer.segments.iter().map(|index| bytes(index).div_ceil(CHUNK_BYTES.into())).sum()
+/// What stands for the source of a clone of which only covers are known.
+const fn unknown_layer(clone: VolumeId) -> SnapshotId {
+    SnapshotId::new(clone.get(), 0)
 }

@@ -186,7 +186,7 @@ pub struct Covers {
     pub volume: VolumeId,
     /// The index after the last chunk with a cover.
     pub end: u32,
-    /// How many chunks are covered as a flatten leaves them.
+    /// How many chunks its layer has, if all of them are covered as a flatten leaves them; otherwise fewer.
     pub whole: u32,
 }
 

@@ -132,7 +132,10 @@ impl MetaState {
             // The guest may have used a new size before its gateway cut.
             rows.push((part.id, Snapshot { stage, size: volume.size, ..row.clone() }));
         }
-        rows.into_iter().for_each(|(id, row)| self.put_snapshot(id, row));
+        for (id, row) in rows {
+            self.put_snapshot(id, row);
+            self.announce_cut(id.volume);
+        }
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use super::{Done, Errand, Order, SnapshotId, mark, with_any_volume};
 use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::rows::Key;
-use spline_types::{CopysetId, Epoch, Era, VolumeId};
+use spline_types::{CopysetId, Epoch, Era, Level, VolumeId};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
@@ -87,6 +87,18 @@ impl MetaState {
             let left = lists.flat_map(|errand| &errand.left).chain(copysets).copied().collect();
             self.order_in(id, list, left);
         }
+    }
+
+    /// Tells some copysets of a new snapshot. Otherwise they hear of it only with a read or a write, and a restore of older metadata
+    /// would end it. One that knows is enough.
+    pub(super) fn announce_cut(&mut self, id: VolumeId) {
+        // Nobody may read through a lost layer while a list is on its way, and the caller is about to.
+        if self.format_level() < Level::WORKERS || self.owner(id).is_none_or(|volume| volume.has_lost_layer())
+        {
+            return;
+        }
+        let first = self.segments(id).next().map(|(_, segment)| segment.turns().to_vec());
+        self.order_list_in(id, &first.unwrap_or_default());
     }
 
     fn list(&self, id: VolumeId) -> Option<Order> {
