@@ -7,7 +7,7 @@ use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, Segments, is_zero};
 use crate::transport::{Network, Transport};
 use crate::volume::{Session, Span};
-use spline_types::limits::{CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Extent, Fault, OnUnavailable, VolumeId,
 };
@@ -73,6 +73,15 @@ impl<N: Network> Session<N> {
         if !is_open(whole.range) {
             return Ok(0);
         }
+        // If the guest has overwritten all that the layer has, the layer is not asked. It may be lost.
+        let inside = self.layers.first().and_then(|layer| layer.place_of(chunk.index));
+        let end = inside.map_or(0, |(_, inside)| inside.next_multiple_of(CHUNK_BLOCK_BYTES));
+        if cover.gaps(whole.range).all(|gap| gap.offset() >= end)
+            && let Some(range) = ChunkRange::new(end, CHUNK_BYTES - end)
+        {
+            return self.fill(Span { range, ..whole }, None, None).await.map(|()| 0);
+        }
+
         let mut sent = 0;
         for (range, has_data) in steps(&look(ChunkOp::Status, whole.range).await?.into_extents()?) {
             if !is_open(range) {

@@ -22,12 +22,15 @@ use spline_types::{
 use spline_wire::layered::take_cover;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often a request that waits for a layer asks whether the clone still needs it.
 const LAYER_PATIENCE: Duration = Duration::from_secs(2);
 const UNCOVERED: Fault = Fault::Invalid(Invalid::Uncovered);
+/// A chunk beyond the largest volume. A cover in it marks its volume as a clone.
+const MARK: ChunkIndex = ChunkIndex::new(u32::MAX - 1);
 
 /// A snapshot or a backup that is read. It has zeros beyond its size and outside its segments, whatever lies below it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,6 +82,11 @@ pub(crate) fn is_layered(layers: &[Layer], chunk: ChunkIndex) -> bool {
     layers.first().is_some_and(|layer| layer.place_of(chunk).is_some())
 }
 
+/// Whether the first of `layers` is truly that of a clone, so that there are zeros wherever it has no chunk. A lost one names the clone.
+fn is_known(layers: &[Layer], clone: VolumeId) -> bool {
+    layers.first().is_some_and(|layer| layer.volume != clone)
+}
+
 /// The copysets of layers, some of them several times.
 pub(crate) fn copysets_of(layers: &[Layer]) -> impl Iterator<Item = CopysetId> {
     layers.iter().flat_map(|layer| layer.segments.places()).map(|(copyset, _)| copyset)
@@ -101,6 +109,41 @@ impl<N: Network> Session<N> {
         match span.op.modifies() {
             true => self.change_clone(span, payload, look).await.map(|_| SpanAnswer::Written),
             false => self.look_at_clone(span, look).await,
+        }
+    }
+
+    /// Carries out a span of a clone's chunk that has no layer below it.
+    pub(crate) async fn execute_beside_layers(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> Result<SpanAnswer, Fault> {
+        let give_up_at = self.give_up_at(Instant::now());
+        if matches!(span.op, ChunkOp::Write | ChunkOp::WriteZeroes) {
+            self.mark_clone(span, give_up_at).await;
+        }
+
+        let call = || self.call(span, Aim::Session { layered: false }, payload.clone(), give_up_at);
+        let body = match call().await {
+            // The chunk was first written while a restore had lost the layer, and took it for larger.
+            Err(UNCOVERED) if is_known(&self.layers, span.chunk.volume) => {
+                self.fill(Span { range: ChunkRange::whole(), ..span }, None, give_up_at).await?;
+                call().await
+            }
+            answer => answer,
+        };
+        answer_of(&span, body?).inspect_err(|fault| self.metrics.failed(*fault))
+    }
+
+    /// Leaves a cover in the copyset of a write that makes none. Only covers tell restored metadata that a volume is a clone; without
+    /// any, it would come back with zeros for its layer. The cover takes no slot and needs no layer.
+    async fn mark_clone(&self, write: Span, give_up_at: Option<Instant>) {
+        // With a gap before it, no build takes it for the work of a flatten.
+        let Some(range) = ChunkRange::new(CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES) else { return };
+        let mark = Span { chunk: ChunkId { index: MARK, ..write.chunk }, range, ..write };
+        // What hinders the mark also hinders the write, which then returns the fault.
+        if !self.covers.is_marked.load(Ordering::Acquire) && self.fill(mark, None, give_up_at).await.is_ok() {
+            self.covers.is_marked.store(true, Ordering::Release);
         }
     }
 
@@ -191,13 +234,20 @@ impl<N: Network> Session<N> {
                 Some((Span { copyset, chunk, op, range }, layer.era, below))
             });
             let Some((span, era, below)) = found else { return Ok(zeros(op, range.length())) };
-            let layered = is_layered(below, chunk);
-            let aim = Aim::snapshot(era, layered);
-            let answer = if layered {
-                let look = Look { range: span.range, ..look };
-                self.complete(self.own(span, aim, true, look).await?, below, look).await?
-            } else {
-                answer_of(&span, self.call(span, aim, Vec::new(), give_up_at).await?)?
+            let plain = match is_layered(below, chunk) {
+                true => None,
+                false => match self.call(span, Aim::snapshot(era, false), Vec::new(), give_up_at).await {
+                    // As in `execute_beside_layers`.
+                    Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
+                    body => Some(body?),
+                },
+            };
+            let answer = match plain {
+                Some(body) => answer_of(&span, body)?,
+                None => {
+                    let (look, aim) = (Look { range: span.range, ..look }, Aim::snapshot(era, true));
+                    self.complete(self.own(span, aim, true, look).await?, below, look).await?
+                }
             };
             Ok(padded(answer, range.length() - span.range.length()))
         })

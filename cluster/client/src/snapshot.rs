@@ -18,7 +18,7 @@ use spline_types::{
     Fault, Geometry, OnUnavailable, VolumeId, VolumeName,
 };
 use spline_wire::layered::decode_changes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -177,17 +177,10 @@ impl<N: Network> Session<N> {
     /// See [`SnapshotReader::changes`].
     pub(crate) async fn changes(&self, since: Option<Era>) -> Result<Vec<ChunkChanges>, Fault> {
         let mut all = BTreeMap::<ChunkIndex, ChunkChanges>::new();
-        for (depth, layer) in self.layers.iter().enumerate().rev() {
+        for (layer, chunks) in self.layers.iter().zip(self.changes_by_layer(since).await?).rev() {
             // What shows through has not changed: a chunk with a cover never vanishes.
             all.values_mut().for_each(|chunk| chunk.changed = 0);
-            let base = since.filter(|_| depth == 0).unwrap_or_default();
-            let places: BTreeMap<_, _> = layer.segments.places().collect();
-            let mut answers = stream::iter(places)
-                .map(|place| self.changes_in(layer, place, base))
-                .buffer_unordered(PARALLEL);
-            while let Some(chunks) = answers.try_next().await? {
-                all.extend(chunks.into_iter().map(|chunk| (chunk.index, chunk)));
-            }
+            all.extend(chunks.into_iter().map(|chunk| (chunk.index, chunk)));
             all.retain(|index, chunk| {
                 let Some((_, inside)) = layer.place_of(*index) else { return false };
                 let eighths = u8::MAX >> (u8::BITS - inside.div_ceil(EIGHTH_BYTES));
@@ -197,6 +190,26 @@ impl<N: Network> Session<N> {
             });
         }
         Ok(all.into_values().collect())
+    }
+
+    /// The chunks of each layer, down to the last one that has a chunk which those above it lack. Deeper ones are not asked: after a
+    /// restore of the metadata, a flattened snapshot may name a layer that is long gone.
+    async fn changes_by_layer(&self, since: Option<Era>) -> Result<Vec<Vec<ChunkChanges>>, Fault> {
+        let (mut lists, mut listed) = (Vec::new(), BTreeSet::new());
+        for (depth, layer) in self.layers.iter().enumerate() {
+            let is_inside = |index| self.layers[..depth].iter().all(|above| above.place_of(index).is_some());
+            if !layer.chunks().any(|index| !listed.contains(&index) && is_inside(index)) {
+                break;
+            }
+
+            let base = since.filter(|_| depth == 0).unwrap_or_default();
+            let places: BTreeMap<_, _> = layer.segments.places().collect();
+            let answers = stream::iter(places).map(|place| self.changes_in(layer, place, base));
+            let chunks: Vec<_> = answers.buffer_unordered(PARALLEL).try_concat().await?;
+            listed.extend(chunks.iter().map(|chunk| chunk.index));
+            lists.push(chunks);
+        }
+        Ok(lists)
     }
 
     async fn changes_in(

@@ -10,6 +10,7 @@
 
 use spline_types::{ChunkId, ChunkRange, Cover};
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -26,6 +27,8 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Covers {
     entries: Mutex<HashMap<ChunkId, Known>>,
     confirmed: Mutex<Option<Instant>>,
+    /// Whether this session has marked the volume as a clone.
+    pub(super) is_marked: AtomicBool,
 }
 
 /// Holds the entry of one chunk.

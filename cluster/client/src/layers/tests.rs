@@ -212,3 +212,60 @@ async fn a_reader_without_a_session_never_trusts_the_cover_of_a_clone() {
     source.write(0, 4096, 2).await.unwrap();
     assert_eq!(reader.read(0, 1).await, Ok(vec![2]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn changes_need_a_layer_only_if_a_chunk_of_it_may_show() {
+    let (cluster, own) =
+        (Arc::<Simulated>::default(), ChunkChanges { index: ChunkIndex::new(0), changed: 1, filled: 1 });
+    cluster.state().changes.insert(CLONE, vec![own]);
+    cluster.state().faults.insert(PARENT, GONE);
+    for (size, wanted) in [(16 << 20, Ok(vec![own])), (17 << 20, Err(GONE))] {
+        let reader = cluster.session(0, &[layer(CLONE, size, SET), layer(PARENT, 1 << 30, SET)]);
+        assert_eq!(reader.changes(None).await, wanted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clone_that_has_overwritten_its_layer_is_flattened_without_it() {
+    let (cluster, clone) = clone_over(SET).await;
+    cluster.state().faults.insert(PARENT, GONE);
+    clone.write(4096, (1 << 20) - 4096, 2).await.unwrap();
+    assert_eq!(clone.flatten(SET, clone.span(ChunkOp::Fill, 0, 0).chunk).await, Err(GONE));
+    clone.write(0, 4096, 2).await.unwrap();
+    clone.flatten_over(&clone.layers).await;
+    assert_eq!(cluster.session(CLONE, &[]).read((1 << 20) - 1, 2).await, Ok(vec![2, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_write_beside_the_layer_marks_the_clone() {
+    let (cluster, clone) = clone_over(SET).await;
+    cluster.state().sent.clear();
+    let mut write = clone.span(ChunkOp::Write, 4096, 4096);
+    write.chunk.index = ChunkIndex::new(1);
+    for _ in 0..2 {
+        clone.execute(write, vec![vec![2; 4096].into()]).await.unwrap();
+    }
+    let sent: Vec<_> = cluster.state().sent.iter().map(|it| (it.op, it.chunk.index)).collect();
+    let written = (ChunkOp::Write, write.chunk.index);
+    assert_eq!(sent, [(ChunkOp::Fill, MARK), written, written]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_chunk_that_was_written_over_a_lost_layer_has_zeros_if_the_true_one_lacks_it() {
+    let cluster = Arc::<Simulated>::default();
+    cluster.session(CLONE, &[layer(CLONE, 1 << 30, SET)]).write(0, 4096, 2).await.unwrap();
+    let without_chunks =
+        |volume| Layer { segments: Segments(BTreeMap::new()), ..layer(volume, 1 << 30, SET) };
+    let look = Look {
+        chunk: ChunkIndex::new(0),
+        op: ChunkOp::Read,
+        range: ChunkRange::new(4095, 2).unwrap(),
+        give_up_at: None,
+    };
+    for (below, wanted) in [(CLONE, Err(UNCOVERED)), (PARENT, Ok(vec![2, 0]))] {
+        let reader = cluster.session(0, &[layer(CLONE, 1 << 30, SET), without_chunks(below)]);
+        let snapshot = reader.look_through(&reader.layers, look).await.and_then(SpanAnswer::into_data);
+        assert_eq!(snapshot.map(Vec::from), wanted);
+        assert_eq!(cluster.session(CLONE, &[without_chunks(below)]).read(4095, 2).await, wanted);
+    }
+}
