@@ -1,6 +1,5 @@
-//! Lists, finds, deletes and pins backups.
+//! Lists, finds and pins backups.
 
-use crate::error::if_intact;
 use crate::format::Manifest;
 use crate::key::{Key, Object, ROOT, check_name};
 use crate::shelf::Shelf;
@@ -54,7 +53,7 @@ impl Info {
 pub struct Listed {
     /// Where it lies.
     pub backup: BackupRef,
-    /// `None` if its manifest is damaged.
+    /// `None` if its manifest is damaged or archived.
     pub info: Option<Info>,
     /// It was deleted, and only its pins keep it.
     pub deleted: bool,
@@ -62,6 +61,8 @@ pub struct Listed {
     pub pins: Vec<String>,
     /// Objects that it needs, and that are known to be missing or damaged.
     pub damaged_objects: u64,
+    /// It is known to need objects in an archive class.
+    pub archived: bool,
 }
 
 impl Store {
@@ -76,20 +77,31 @@ impl Store {
             }
         }
         families.sort();
+        families.dedup();
         Ok(families)
     }
 
     /// The backups of a volume, oldest first.
     pub async fn list(&self, family: &Family) -> Result<Vec<Listed>> {
+        self.list_with(family, &BTreeSet::new()).await
+    }
+
+    /// Counts these objects as damaged too, marked or not.
+    pub(crate) async fn list_with(&self, family: &Family, damaged: &BTreeSet<Object>) -> Result<Vec<Listed>> {
         let shelf = &Shelf::new(self, family)?;
-        let survey = &shelf.survey().await?;
+        let mut survey = shelf.survey_of(&["x/", "p/", "b/", "a/"]).await?;
+        survey.damaged.extend(damaged);
+
+        let survey = &survey;
         let mut listed = each(survey.counted(), |key| async move {
             let id = key.writer().id;
-            let (info, damaged_objects) = match if_intact(shelf.manifest(key).await)? {
-                Some(manifest) => {
-                    (Some(Info::of(&manifest)), count_damage(shelf, &manifest, &survey.damaged).await?)
+            let (info, damaged_objects, is_archived) = match shelf.manifest(key).await {
+                Ok(manifest) => {
+                    (Some(Info::of(&manifest)), count_damage(shelf, &manifest, &survey.damaged).await?, false)
                 }
-                None => (None, 1),
+                Err(Error::Damaged(_)) => (None, 1, false),
+                Err(Error::Archived(_)) => (None, 0, true),
+                Err(error) => return Err(error),
             };
             let (deleted, pins) = (survey.deleted.contains(&id), survey.users(id).cloned().collect());
             Ok(Listed {
@@ -98,6 +110,7 @@ impl Store {
                 deleted,
                 pins,
                 damaged_objects,
+                archived: is_archived || survey.archived.contains(&id),
             })
         })
         .await?;
@@ -130,9 +143,9 @@ impl Store {
         found.await?.into_iter().flatten().min().ok_or_else(|| self.no_such(id))
     }
 
-    /// Deletes a backup, finished or not. Who has pinned it reads on. A sweep frees the space.
-    pub async fn delete(&self, backup: &BackupRef) -> Result<()> {
-        Shelf::new(self, &backup.family)?.mark(Key::Deleted(backup.id)).await
+    /// Checks a backup as [`Self::pin`] does, for a store that takes no pin. Nothing then keeps a sweep from removing it once it is deleted.
+    pub async fn info(&self, backup: &BackupRef) -> Result<Info> {
+        Ok(Info::of(&Shelf::new(self, &backup.family)?.open(backup.id).await?))
     }
 
     /// Keeps a backup readable until [`Self::unpin`], which must follow also if this call fails. After that, the name `user` must not be
@@ -151,7 +164,15 @@ impl Store {
     /// Removes a pin, if it exists.
     pub async fn unpin(&self, backup: &BackupRef, user: &str) -> Result<()> {
         check_name("a pin", user)?;
-        Shelf::new(self, &backup.family)?.remove(Key::Pin(backup.id, user.into())).await
+        let shelf = Shelf::new(self, &backup.family)?;
+        match shelf.remove(Key::Pin(backup.id, user.into())).await {
+            Err(refusal @ Error::ReadOnly(_)) => {
+                let survey = shelf.survey_of(&["p/"]).await?;
+                let is_pinned = survey.users(backup.id).any(|other| other == user);
+                if is_pinned { Err(refusal) } else { Ok(()) }
+            }
+            other => other,
+        }
     }
 
     pub(crate) fn no_such(&self, id: BackupId) -> Error {
@@ -163,16 +184,24 @@ impl Store {
 }
 
 /// How many of these objects a backup needs. Reads only the lists of their segments.
-async fn count_damage(shelf: &Shelf, manifest: &Manifest, damaged: &BTreeSet<Object>) -> Result<u64> {
+pub(crate) async fn count_damage(
+    shelf: &Shelf,
+    manifest: &Manifest,
+    damaged: &BTreeSet<Object>,
+) -> Result<u64> {
     let indexes: BTreeSet<_> = damaged.iter().filter_map(|object| object.segment()).collect();
     let mut count = 0;
     for index in indexes {
         let Some(segment) = manifest.segments.get(&index) else { continue };
-        count += if_intact(shelf.list(Object::List(segment.writer, index)).await)?.map_or(1, |list| {
-            list.iter()
+        count += match shelf.list(Object::List(segment.writer, index)).await {
+            Ok(list) => list
+                .iter()
                 .filter(|(eighth, entry)| damaged.contains(&Object::Data(entry.writer, index, **eighth)))
-                .count()
-        });
+                .count(),
+            Err(Error::Damaged(_)) => 1,
+            Err(Error::Archived(_)) => 0,
+            Err(error) => return Err(error),
+        };
     }
     Ok(count as u64)
 }

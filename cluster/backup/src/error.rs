@@ -44,10 +44,18 @@ impl Error {
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Turns damage into `None`, for callers that can go on without the object.
-pub(crate) fn if_intact<T>(result: Result<T>) -> Result<Option<T>> {
+/// Turns damage and archive classes into `None`, for callers that can go on without the object.
+pub(crate) fn if_readable<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(Error::Damaged(_)) => Ok(None),
+        Err(Error::Damaged(_) | Error::Archived(_)) => Ok(None),
         other => other.map(Some),
+    }
+}
+
+/// Whether a read has shown damage. Of an archived object it shows nothing.
+pub(crate) fn is_damaged<T>(result: Result<T>) -> Result<bool> {
+    match result {
+        Err(Error::Damaged(_)) => Ok(true),
+        other => if_readable(other).map(|_| false),
     }
 }

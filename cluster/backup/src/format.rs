@@ -106,7 +106,7 @@ pub(crate) struct Entry {
 /// The eighths of a segment that are not all zeros.
 pub(crate) type List = BTreeMap<u16, Entry>;
 
-/// What a manifest says about a segment: enough to see that the next backup can name the same list, without reading it.
+/// What a manifest says about a segment: enough to see that the next backup can name the same list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Segment {
     /// Of the list.

@@ -1,12 +1,12 @@
 //! Everything that some manifests name, for sweeps and verifications.
 
-use crate::Result;
-use crate::error::if_intact;
+use crate::error::is_damaged;
 use crate::format::Entry;
-use crate::key::Object;
+use crate::key::{Key, Object};
 use crate::shelf::Shelf;
 use crate::store::{PARALLEL, each};
 use crate::survey::Survey;
+use crate::{BackupId, Error, Result};
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +17,8 @@ pub(crate) struct Inventory {
     pub(crate) data: BTreeMap<Object, Entry>,
     /// Manifests and lists that are missing or damaged. What they name is not known.
     pub(crate) unreadable: BTreeSet<Object>,
+    /// Nor is it known of these, which are in an archive class.
+    pub(crate) archived: BTreeSet<Object>,
 }
 
 impl Inventory {
@@ -28,30 +30,34 @@ impl Inventory {
             .map(|key| async move { (key, shelf.manifest(key).await) })
             .buffer_unordered(PARALLEL);
         while let Some((key, manifest)) = reads.next().await {
-            match if_intact(manifest)? {
-                Some(manifest) => lists.extend(
-                    manifest
-                        .segments
-                        .iter()
-                        .map(|(index, segment)| (*index, Object::List(segment.writer, *index))),
-                ),
-                None => all.unreadable.extend([key]),
-            }
+            let segments = all.note(key, manifest)?.into_iter().flat_map(|manifest| manifest.segments);
+            lists.extend(segments.map(|(index, segment)| (index, Object::List(segment.writer, index))));
         }
         let mut reads = stream::iter(lists)
             .map(|(index, key)| async move { (index, key, shelf.list(key).await) })
             .buffer_unordered(PARALLEL);
         while let Some((index, key, list)) = reads.next().await {
             all.lists.insert(key);
-            match if_intact(list)? {
-                Some(list) => all.data.extend(
-                    list.into_iter()
-                        .map(|(eighth, entry)| (Object::Data(entry.writer, index, eighth), entry)),
-                ),
-                None => all.unreadable.extend([key]),
-            }
+            let entries = all.note(key, list)?.into_iter().flatten();
+            all.data
+                .extend(entries.map(|(eighth, entry)| (Object::Data(entry.writer, index, eighth), entry)));
         }
         Ok(all)
+    }
+
+    /// Notes a manifest or list that could not be read.
+    fn note<T>(&mut self, key: Object, read: Result<T>) -> Result<Option<T>> {
+        match read {
+            Err(Error::Damaged(_)) => self.unreadable.insert(key),
+            Err(Error::Archived(_)) => self.archived.insert(key),
+            other => return other.map(Some),
+        };
+        Ok(None)
+    }
+
+    /// The backup that wrote each list and each data object.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = BackupId> {
+        self.lists.iter().chain(self.data.keys()).map(|object| object.writer().id)
     }
 
     pub(crate) fn names(&self, object: &Object) -> bool {
@@ -59,18 +65,41 @@ impl Inventory {
     }
 }
 
-/// Marks those of the unreadable objects that one of `backups` still needs, and returns them. The others were deleted and swept meanwhile.
+/// Objects that a backup needs, and that are missing or damaged.
+#[derive(Default)]
+pub(crate) struct Damage {
+    pub(crate) objects: BTreeSet<Object>,
+    /// The marks that a full or read-only store has not taken.
+    pub(crate) unwritten: Vec<Key>,
+}
+
+/// Marks those of the unreadable objects that one of `backups` still needs, and that fail once more after the store has answered
+/// listings. The others were deleted and swept meanwhile, or a proxy answered for a store that was away.
 pub(crate) async fn mark_damage(
     shelf: &Shelf,
-    mut objects: BTreeSet<Object>,
+    suspects: BTreeSet<Object>,
     backups: fn(&Survey) -> Vec<Object>,
-) -> Result<BTreeSet<Object>> {
-    if !objects.is_empty() {
-        let survey = shelf.survey().await?;
-        let needed = Inventory::take(shelf, backups(&survey)).await?;
-        objects.retain(|object| needed.names(object));
-        each(objects.difference(&survey.damaged).copied().collect(), |object| shelf.mark_damaged(object))
-            .await?;
+) -> Result<Damage> {
+    if suspects.is_empty() {
+        return Ok(Damage::default());
     }
-    Ok(objects)
+
+    let survey = shelf.survey().await?;
+    let needed = &Inventory::take(shelf, backups(&survey)).await?;
+    let confirmed = each(suspects.into_iter().collect(), |key| async move {
+        let is_confirmed = match needed.data.get(&key) {
+            Some(entry) => is_damaged(shelf.data_in_turn(key, *entry).await)?,
+            None => needed.unreadable.contains(&key),
+        };
+        Ok(is_confirmed.then_some(key))
+    });
+    let objects: BTreeSet<_> = confirmed.await?.into_iter().flatten().collect();
+
+    let mut marks = Vec::new();
+    for object in objects.difference(&survey.damaged) {
+        tracing::error!(store = %shelf.store.name, key = shelf.path(object), "an object of a backup is missing or damaged");
+        shelf.store.metrics.damaged_objects.inc();
+        marks.push(Key::Damaged(*object));
+    }
+    Ok(Damage { unwritten: shelf.try_marks(marks).await?, objects })
 }

@@ -78,6 +78,11 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     )))
 }
 
+/// Whether a name has only the characters of keys. What file managers and file servers leave in folders has others.
+pub(crate) fn is_plain(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'))
+}
+
 /// One attempt to make a backup. Later attempts sort after earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Writer {
@@ -165,6 +170,8 @@ pub(crate) enum Key {
     Deleted(BackupId),
     /// New backups must not name this object.
     Damaged(Object),
+    /// The backup needs objects in an archive class. One that builds on it must look which.
+    Archived(BackupId),
     /// This user reads the backup.
     Pin(BackupId, String),
 }
@@ -176,8 +183,11 @@ impl Key {
             ("x", rest) => {
                 rest.parse().ok().map(Self::Deleted).or_else(|| Object::parse(rest).map(Self::Damaged))?
             }
+            ("a", rest) => Self::Archived(rest.parse().ok()?),
             ("p", rest) => {
-                rest.split_once('-').and_then(|(id, user)| Some(Self::Pin(id.parse().ok()?, user.into())))?
+                let (id, user) =
+                    rest.split_once('-').filter(|(_, user)| check_name("a pin", user).is_ok())?;
+                Self::Pin(id.parse().ok()?, user.into())
             }
             _ => Self::Object(Object::parse(text)?),
         };
@@ -188,7 +198,7 @@ impl Key {
     pub(crate) fn id(&self) -> BackupId {
         match self {
             Self::Object(object) | Self::Damaged(object) => object.writer().id,
-            Self::Deleted(id) | Self::Pin(id, _) => *id,
+            Self::Deleted(id) | Self::Archived(id) | Self::Pin(id, _) => *id,
         }
     }
 }
@@ -199,6 +209,7 @@ impl fmt::Display for Key {
             Self::Object(object) => object.fmt(f),
             Self::Deleted(id) => write!(f, "x/{id}"),
             Self::Damaged(object) => write!(f, "x/{}", object.to_string().replace('/', "-")),
+            Self::Archived(id) => write!(f, "a/{id}"),
             Self::Pin(id, user) => write!(f, "p/{id}-{user}"),
         }
     }

@@ -5,8 +5,10 @@
 //!
 //! Used by the worker. Must never know: clusters, tasks, or where a [`Source`] gets its data.
 
+mod archive;
 mod cache;
 mod catalog;
+mod deletion;
 mod error;
 mod format;
 mod inventory;
@@ -16,6 +18,7 @@ mod metrics;
 mod plan;
 mod probe;
 mod progress;
+mod read_only;
 mod reader;
 mod shelf;
 mod store;
@@ -28,10 +31,12 @@ mod verify;
 
 pub use cache::Cache;
 pub use catalog::{Info, Listed};
+pub use deletion::Deleted;
 pub use error::{Error, Result};
 pub use key::{BackupId, BackupRef, Family};
 pub use location::{Keys, Location};
 pub use metrics::Metrics;
+pub use probe::Probed;
 pub use progress::Progress;
 pub use reader::Reader;
 pub use store::Store;

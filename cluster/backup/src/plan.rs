@@ -43,13 +43,20 @@ fn below(size: u64, chunk: &ChunkChanges) -> u8 {
     ((1u16 << bytes.div_ceil(EIGHTH_BYTES.into()).min(8)) - 1) as u8
 }
 
+/// How much of a volume a base knows. The rest of a smaller base's last eighth may have data that is older than the base: restored
+/// metadata takes a volume's size back, but not its content.
+fn known_bytes(size: u64, base: &Manifest) -> u64 {
+    let end = base.geometry.size;
+    if end < size { end - end % u64::from(EIGHTH_BYTES) } else { end }
+}
+
 /// A step for each segment that may have data, in order.
 pub(crate) fn steps(size: u64, changes: &[ChunkChanges], base: Option<&Manifest>) -> Vec<Step> {
     let mut steps = BTreeMap::new();
     for chunk in changes {
         let (index, place) = segment_of(chunk.index);
         let filled = chunk.filled & below(size, chunk);
-        let known = base.map_or(0, |base| below(base.geometry.size, chunk));
+        let known = base.map_or(0, |base| below(known_bytes(size, base), chunk));
         let base = base.and_then(|base| base.segments.get(&index)).copied();
         let step =
             steps.entry(index).or_insert(Step { index, filled: Eighths::NONE, changed: Eighths::NONE, base });

@@ -5,7 +5,7 @@ use crate::inventory::mark_damage;
 use crate::key::Object;
 use crate::shelf::Shelf;
 use crate::survey::Survey;
-use crate::{BackupRef, Cache, Error, Info, Result, Store};
+use crate::{BackupId, BackupRef, Cache, Error, Info, Result, Store};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use spline_types::limits::{EIGHTH_BYTES, REQUEST_BYTES_MAX, SEGMENT_BYTES, SEGMENT_CHUNKS};
@@ -21,6 +21,7 @@ pub struct Reader(Arc<Open>);
 
 struct Open {
     shelf: Shelf,
+    id: BackupId,
     manifest: Manifest,
     info: Info,
     cache: Cache,
@@ -33,10 +34,18 @@ impl Store {
     /// [`Error::NotFound`] if it has no manifest, [`Error::Damaged`] if that can not be read.
     pub async fn reader(&self, backup: &BackupRef, cache: &Cache) -> Result<Reader> {
         let shelf = Shelf::new(self, &backup.family)?;
-        let key =
-            shelf.survey_of(&["b/"]).await?.manifest(backup.id).ok_or_else(|| self.no_such(backup.id))?;
-        let manifest = shelf.manifest(key).await?;
-        Ok(Reader(Arc::new(Open { shelf, info: Info::of(&manifest), manifest, cache: cache.clone() })))
+        let Some(key) = shelf.survey_of(&["b/"]).await?.manifest(backup.id) else {
+            shelf.check_disk_has(&shelf.survey_of(&["x/"]).await?, backup.id).await?;
+            return Err(self.no_such(backup.id));
+        };
+        let manifest = confirmed(&shelf, backup.id, key, || shelf.manifest(key)).await?;
+        Ok(Reader(Arc::new(Open {
+            shelf,
+            id: backup.id,
+            info: Info::of(&manifest),
+            manifest,
+            cache: cache.clone(),
+        })))
     }
 }
 
@@ -106,30 +115,15 @@ impl Reader {
             .map(|segment| (index, segment, eighth))
     }
 
-    /// Marks an object that turns out to be damaged, so that the next backup does not inherit it.
-    async fn noting<T>(&self, key: Object, read: impl Future<Output = Result<T>>) -> Result<T> {
-        let (read, shelf) = (read.await, &self.0.shelf);
-        if matches!(read, Err(Error::Damaged(_))) {
-            let note = async {
-                if !shelf.survey_of(&["x/"]).await?.damaged.contains(&key) {
-                    mark_damage(shelf, [key].into(), Survey::counted).await?;
-                }
-                Ok::<_, Error>(())
-            };
-            if let Err(error) = Box::pin(note).await {
-                tracing::warn!(%error, "damage can not be marked, run spline backup verify");
-            }
-        }
-        read
-    }
-
     /// The bytes of a piece. Zeros at its end may be left out.
     async fn piece(&self, piece: Range<u64>) -> Result<Bytes> {
-        let Open { shelf, cache, .. } = &*self.0;
+        let Open { shelf, id, cache, .. } = &*self.0;
         let Some((index, segment, eighth)) = self.stored(piece.start) else { return Ok(Bytes::new()) };
         let key = Object::List(segment.writer, index);
-        let list =
-            cache.lists.get(key, async { self.noting(key, shelf.list(key)).await.map(Arc::new) }).await?;
+        let list = cache
+            .lists
+            .get(key, async { confirmed(shelf, *id, key, || shelf.list(key)).await.map(Arc::new) })
+            .await?;
         let entry = *list.get(&eighth).ok_or_else(|| {
             Error::Damaged(format!(
                 "a list does not fit its manifest, restore another backup: key={} eighth={eighth}",
@@ -137,10 +131,45 @@ impl Reader {
             ))
         })?;
         let key = Object::Data(entry.writer, index, eighth);
-        let data = cache.data.get(key, self.noting(key, shelf.data(key, entry))).await?;
+        // A flatten reads whole eighths. What a guest waits for passes those.
+        let is_whole = piece.end - piece.start == EIGHTH;
+        let read = || async move {
+            if is_whole { shelf.data_in_turn(key, entry).await } else { shelf.data(key, entry).await }
+        };
+        let data = cache.data.get(key, confirmed(shelf, *id, key, read)).await?;
         let place = |offset: u64| ((offset - piece.start / EIGHTH * EIGHTH) as usize).min(data.len());
         Ok(data.slice(place(piece.start)..place(piece.end)))
     }
+}
+
+/// Reads an object of backup `id`. Damage becomes a guest's IO error, so it is believed only of a store that answers listings and has the
+/// backup. It is marked, so that the next backup does not inherit it.
+async fn confirmed<T, F: Future<Output = Result<T>>>(
+    shelf: &Shelf,
+    id: BackupId,
+    key: Object,
+    read: impl Fn() -> F,
+) -> Result<T> {
+    let damage = match read().await {
+        Err(damage @ Error::Damaged(_)) => damage,
+        other => return other,
+    };
+
+    let is_confirmed = async {
+        let survey = shelf.survey_of(&["x/", "b/"]).await?;
+        shelf.check_disk_has(&survey, id).await?;
+        if survey.damaged.contains(&key) {
+            return Ok(false);
+        }
+        Ok::<_, Error>(mark_damage(shelf, [key].into(), Survey::counted).await?.objects.contains(&key))
+    };
+    match Box::pin(is_confirmed).await {
+        Ok(true) => return Err(damage),
+        Ok(false) => (),
+        Err(error) if error.is_transient() => return Err(error),
+        Err(error) => tracing::warn!(%error, "damage can not be marked, run spline backup verify"),
+    }
+    read().await
 }
 
 /// Splits a range at the borders of eighths.

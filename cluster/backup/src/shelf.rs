@@ -2,7 +2,7 @@
 
 use crate::format::{self, Entry, List, Manifest, Unreadable};
 use crate::key::{Key, Object, ROOT, check_name};
-use crate::store::aside;
+use crate::store::{aside, each};
 use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Result, Store};
 use bytes::Bytes;
@@ -12,6 +12,21 @@ use std::fmt::Display;
 const READS_MAX: usize = 4;
 /// The content of marks. Some servers take empty objects for folders.
 const MARK: &[u8] = b"\n";
+
+impl Store {
+    /// Writes an object that says everything by its key. Returns whether the store was full: an empty file takes no block, so it often
+    /// still fits.
+    pub(crate) async fn mark(&self, key: &str) -> Result<bool> {
+        match self.put(key, &Bytes::from_static(MARK)).await {
+            Err(full @ Error::Full(_)) => self.put(key, &Bytes::new()).await.map(|()| true).map_err(|_| full),
+            other => other.map(|()| false),
+        }
+    }
+}
+
+/// Which disk a store was on, if it is on one that can be swapped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Medium(Option<u64>);
 
 #[derive(Clone)]
 pub(crate) struct Shelf {
@@ -30,13 +45,47 @@ impl Shelf {
     }
 
     pub(crate) async fn mark(&self, key: Key) -> Result<()> {
-        self.store.put(&self.path(key), &Bytes::from_static(MARK)).await
+        self.store.mark(&self.path(key)).await.map(drop)
     }
 
-    pub(crate) async fn mark_damaged(&self, object: Object) -> Result<()> {
-        tracing::error!(store = %self.store.name, key = self.path(object), "an object of a backup is missing or damaged");
-        self.store.metrics.damaged_objects.inc();
-        self.mark(Key::Damaged(object)).await
+    /// Returns false if the store is full or read-only.
+    pub(crate) async fn try_mark(&self, key: Key) -> Result<bool> {
+        match self.mark(key).await {
+            Err(Error::Full(_) | Error::ReadOnly(_)) => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+
+    /// Returns those marks that a full or read-only store has not taken.
+    pub(crate) async fn try_marks(&self, keys: Vec<Key>) -> Result<Vec<Key>> {
+        let left = each(keys, |key| async move { Ok((!self.try_mark(key.clone()).await?).then_some(key)) });
+        Ok(left.await?.into_iter().flatten().collect())
+    }
+
+    pub(crate) async fn medium(&self) -> Result<Medium> {
+        self.store.repeat("list", || self.store.backend.medium()).await.map(Medium)
+    }
+
+    /// Fails if the disk was swapped: what was read from one, or written to it, says nothing about the other.
+    pub(crate) async fn check_medium(&self, before: Medium) -> Result<()> {
+        if before.0.is_none() || self.medium().await? == before {
+            return Ok(());
+        }
+        Err(Error::Unavailable(format!(
+            "the store's disk was swapped meanwhile, try again: store={}",
+            self.store.name
+        )))
+    }
+
+    /// Fails if a backup that somebody reads has left no trace on a disk that can be swapped. That is no damage: it is on another disk.
+    pub(crate) async fn check_disk_has(&self, survey: &Survey, id: BackupId) -> Result<()> {
+        if !survey.is_unfinished(id) || self.medium().await?.0.is_none() {
+            return Ok(());
+        }
+        Err(Error::Unavailable(format!(
+            "the backup is not on this disk, mount the one that has it: store={} backup={id}",
+            self.store.name
+        )))
     }
 
     pub(crate) async fn remove(&self, key: Key) -> Result<()> {
@@ -93,6 +142,11 @@ impl Shelf {
     /// The trimmed content of an eighth.
     pub(crate) async fn data(&self, key: Object, entry: Entry) -> Result<Bytes> {
         self.read(key, move |bytes| format::unpack(bytes, &entry)).await
+    }
+
+    /// Like [`Self::data`], for tasks, which take turns on a slow line.
+    pub(crate) async fn data_in_turn(&self, key: Object, entry: Entry) -> Result<Bytes> {
+        self.store.in_turn(entry.length as usize, self.data(key, entry)).await
     }
 
     async fn read<T: Send + 'static>(

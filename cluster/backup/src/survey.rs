@@ -1,7 +1,7 @@
 //! What the marks and the keys of manifests say about a family: which backups count, and which pins. Pure.
 
 use crate::BackupId;
-use crate::key::{Key, Object, Writer};
+use crate::key::{Key, Object, Writer, is_plain};
 use spline_types::Era;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Survey {
     pub(crate) deleted: BTreeSet<BackupId>,
     pub(crate) damaged: BTreeSet<Object>,
+    pub(crate) archived: BTreeSet<BackupId>,
     pub(crate) pins: BTreeMap<BackupId, Vec<String>>,
     /// A backup has one for each attempt that came to its end.
     pub(crate) manifests: BTreeMap<BackupId, BTreeSet<Object>>,
@@ -21,12 +22,25 @@ impl Survey {
         match Key::parse(&key) {
             Some(Key::Deleted(id)) => self.deleted.extend([id]),
             Some(Key::Damaged(object)) => self.damaged.extend([object]),
+            Some(Key::Archived(id)) => self.archived.extend([id]),
             Some(Key::Pin(id, user)) => self.pins.entry(id).or_default().push(user),
             Some(Key::Object(key @ Object::Manifest(writer, _))) => {
                 self.manifests.entry(writer.id).or_default().extend([key])
             }
+            _ if self.is_foreign(&key) => (),
             _ => self.unknown = Some(key),
         }
+    }
+
+    /// Whether a key is neither a newer build's, nor a manifest that somebody has renamed. A copy sorts after its original.
+    fn is_foreign(&self, key: &str) -> bool {
+        let id = key.strip_prefix("b/").and_then(|name| name.get(..16)?.to_ascii_lowercase().parse().ok());
+        !key.split('/').all(is_plain) && id.is_none_or(|id| !self.is_unfinished(id))
+    }
+
+    /// Whether a backup has neither a manifest nor a deletion. One that was deleted on a full store may look the same.
+    pub(crate) fn is_unfinished(&self, id: BackupId) -> bool {
+        self.manifest(id).is_none() && !self.deleted.contains(&id)
     }
 
     /// The manifest to read: that of the latest attempt. An earlier attempt may have lost its pin, and then its base, before it ended.

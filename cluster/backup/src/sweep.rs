@@ -2,8 +2,9 @@
 //!
 //! An object goes only if its own backup is dead, and no backup that counts names it (`backup_restores`).
 
-use crate::error::if_intact;
-use crate::inventory::{Inventory, mark_damage};
+use crate::archive;
+use crate::error::is_damaged;
+use crate::inventory::{Damage, Inventory, mark_damage};
 use crate::key::{Key, Object, Writer};
 use crate::shelf::Shelf;
 use crate::store::{Item, each};
@@ -14,6 +15,8 @@ use std::time::{Duration, SystemTime};
 
 /// Longer than any request lives, any worker is suspended, and any two clocks differ.
 pub(crate) const GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A sweep lists a family so often at most. Backups that begin or end beside it make listings differ too, but not each time.
+const VIEWS_MAX: usize = 4;
 
 /// What a sweep did.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -24,6 +27,10 @@ pub struct Swept {
     pub removed_bytes: u64,
     /// Objects that a backup needs, and that this sweep or anybody before found missing or damaged.
     pub damaged_objects: u64,
+    /// Objects that a backup needs, and that are in an archive class. The next backup sends that data again.
+    pub archived_objects: u64,
+    /// Lists or manifests are among them. So it is not known what is needed, and nothing was removed.
+    pub is_blocked: bool,
 }
 
 impl Store {
@@ -33,62 +40,195 @@ impl Store {
     /// [`Error::Damaged`] if a manifest or list of a backup that counts can not be read. Nothing is removed then.
     pub async fn sweep(&self, family: &Family, running: &[BackupId], progress: &Progress) -> Result<Swept> {
         let shelf = &Shelf::new(self, family)?;
-        let survey = shelf.survey().await?;
-        if let Some(key) = &survey.unknown {
-            return Err(Error::Refused(format!(
-                "a key is unknown, so nothing is swept; remove it, or install the build that wrote it: store={} key={:?}",
-                self.name,
-                shelf.path(key)
-            )));
-        }
-        // Before anything can fail: one of these may be what keeps a half swept backup counting.
-        each(survey.spent_pins(), |pin| shelf.remove(pin)).await?;
-        let needed = Inventory::take(shelf, survey.counted()).await?;
-        // Somebody may have opened one of these while it was the latest. Those that came too late may name what is gone.
-        let counted = survey.manifests.values().flatten().filter(|key| !survey.is_dead(key.writer().id));
-        let superseded = counted.filter(|key| !needed.names(key)).copied().collect();
-        let superseded = Inventory::take(shelf, superseded).await?;
-        let items = self.items(&shelf.path("")).await?;
-        let now = SystemTime::now();
-        each(abandoned(&survey, &items, running, now), |id| shelf.mark(Key::Deleted(id))).await?;
-        let mut damaged = find_damage(shelf, &needed, &items).await?;
-        if let Some(key) = needed.unreadable.intersection(&damaged).next() {
-            return Err(Error::Damaged(format!(
-                "a list can not be read, so nothing is swept; delete the backups that `spline backup ls` shows as damaged: store={} key={}",
-                self.name,
-                shelf.path(key)
-            )));
-        }
-        // A list may also be missing because another sweep took it, after a backup that this one does not know was built on it.
-        if !needed.unreadable.is_empty()
-            || !superseded.unreadable.is_empty() && has_died(shelf, &superseded).await?
-        {
-            return Err(Error::Unavailable(format!(
-                "a deleted backup lacks a list, so nothing is swept; try again, or remove the pin that `spline backup ls` shows for it: store={} folder={}",
-                self.name,
-                shelf.path("")
-            )));
-        }
-        damaged.extend(survey.damaged.iter().filter(|object| needed.names(object)));
+        let sweep = Sweep::plan(shelf, running, None).await?;
 
-        let rubbish = rubbish(&survey, items, |object| needed.names(object) || superseded.names(object), now);
-        let removed_bytes = rubbish.iter().map(|item| item.length).sum();
-        let swept = Swept {
-            removed_objects: rubbish.len() as u64,
-            removed_bytes,
-            damaged_objects: damaged.len() as u64,
-        };
-        progress.add_total(removed_bytes);
-        // Manifests first, so that a pin that comes too late does not make half a backup count.
-        let (manifests, rest) = rubbish.into_iter().partition(|item| item.name.starts_with("b/"));
-        for items in [manifests, rest] {
-            each(items, |item: Item| async move {
+        progress.add_total(sweep.swept.removed_bytes);
+        for batch in sweep.batches(usize::MAX) {
+            each(batch, |item| async move {
                 self.remove(&shelf.path(&item.name)).await.map(|()| progress.add_done(item.length))
             })
             .await?;
         }
-        Ok(swept)
+        shelf.try_marks(sweep.unwritten).await?;
+        Ok(sweep.swept)
     }
+}
+
+/// A sweep that has done all but its removals.
+pub(crate) struct Sweep {
+    manifests: Vec<Item>,
+    rest: Vec<Item>,
+    /// Marks for which the store had no room.
+    unwritten: Vec<Key>,
+    swept: Swept,
+}
+
+impl Sweep {
+    /// `unmarked` is a backup that is being deleted without a mark, with what its manifests named before they were removed.
+    pub(crate) async fn plan(
+        shelf: &Shelf,
+        running: &[BackupId],
+        unmarked: Option<(BackupId, &Inventory)>,
+    ) -> Result<Self> {
+        let medium = shelf.medium().await?;
+        let (mut survey, items) = view(shelf).await?;
+        if let Some((id, _)) = unmarked
+            && survey.manifest(id).is_none()
+        {
+            survey.deleted.insert(id);
+        }
+        // Before anything can fail: one of these may be what keeps a half swept backup counting.
+        each(survey.spent_pins(), |pin| shelf.remove(pin)).await?;
+
+        let needed = Inventory::take(shelf, survey.counted()).await?;
+        // Somebody may have opened one of these while it was the latest. Those that came too late may name what is gone.
+        let all = survey.manifests.values().flatten().copied();
+        let (dead, counted): (Vec<_>, Vec<_>) = all.partition(|key| survey.is_dead(key.writer().id));
+        let superseded = counted.into_iter().filter(|key| !needed.names(key)).collect();
+        let superseded = Inventory::take(shelf, superseded).await?;
+
+        let now = now(shelf, &survey, &items, running).await?;
+        shelf.check_medium(medium).await?;
+        shelf
+            .try_marks(abandoned(&survey, &items, running, now).into_iter().map(Key::Deleted).collect())
+            .await?;
+        let (archived_objects, mut unwritten) = mark_archived(shelf, &survey, &needed, &items).await?;
+        let mut damage = find_damage(shelf, &needed, &items).await?;
+        check_known(shelf, &survey, &needed, &superseded, &damage).await?;
+        damage.objects.extend(survey.damaged.iter().filter(|object| needed.names(object)));
+        unwritten.extend(damage.unwritten);
+
+        // A backup that another one names was finished once. Without manifest and mark, it was deleted on a full store.
+        let is_orphan = |id| survey.is_unfinished(id) && !running.contains(&id);
+        let has_orphans =
+            items.iter().filter_map(|item| Key::parse(&item.name)).any(|key| is_orphan(key.id()));
+        let dead = Inventory::take(shelf, if has_orphans { dead } else { Vec::new() }).await?;
+        let is_released =
+            |object: &Object| dead.names(object) || unmarked.is_some_and(|(_, named)| named.names(object));
+        let is_unused = |object: &Object| {
+            let id = object.writer().id;
+            (survey.is_dead(id) || is_orphan(id) && is_released(object))
+                && !needed.names(object)
+                && !superseded.names(object)
+        };
+
+        let is_blocked = !needed.archived.is_empty() || !superseded.archived.is_empty();
+        let rubbish = if is_blocked { Vec::new() } else { rubbish(&survey, items, is_unused, now) };
+        let swept = Swept {
+            removed_objects: rubbish.len() as u64,
+            removed_bytes: rubbish.iter().map(|item| item.length).sum(),
+            damaged_objects: damage.objects.len() as u64,
+            archived_objects,
+            is_blocked,
+        };
+        shelf.check_medium(medium).await?;
+        let (manifests, rest) = rubbish.into_iter().partition(|item| item.name.starts_with("b/"));
+        Ok(Self { manifests, rest, unwritten, swept })
+    }
+
+    /// What to remove, one batch after the other. Manifests come first, so that a pin that comes too late does not make half a backup count.
+    pub(crate) fn batches(&self, most: usize) -> Vec<Vec<Item>> {
+        self.manifests.chunks(most).chain(self.rest.chunks(most)).map(<[Item]>::to_vec).collect()
+    }
+}
+
+/// A survey, and after it all items, which show the same manifests and pins. A listing that seems complete may be a proxy's page.
+async fn view(shelf: &Shelf) -> Result<(Survey, Vec<Item>)> {
+    let store = &shelf.store;
+    for _ in 0..VIEWS_MAX {
+        let mut survey = shelf.survey().await?;
+        if let Some(key) = &survey.unknown {
+            return Err(Error::Refused(format!(
+                "a key is unknown, so nothing is swept; remove it, or install the build that wrote it: store={} key={:?}",
+                store.name,
+                shelf.path(key)
+            )));
+        }
+
+        let items = store.items(&shelf.path("")).await?;
+        let names: BTreeSet<_> =
+            items.iter().map(|item| &item.name).filter(|name| !name.starts_with("d/")).collect();
+        let mut listed = Survey::default();
+        names.into_iter().for_each(|name| listed.add(name.clone()));
+        if listed.manifests == survey.manifests && listed.pins == survey.pins {
+            survey.archived = listed.archived;
+            return Ok((survey, items));
+        }
+    }
+    Err(Error::Unavailable(format!(
+        "the store's listings contradict each other, so nothing is swept; check it and any proxy before it: store={} folder={}",
+        store.name,
+        shelf.path("")
+    )))
+}
+
+/// Fails unless it is known what the backups need.
+async fn check_known(
+    shelf: &Shelf,
+    survey: &Survey,
+    needed: &Inventory,
+    superseded: &Inventory,
+    damage: &Damage,
+) -> Result<()> {
+    let store = &shelf.store.name;
+    if let Some(key) = needed.unreadable.intersection(&damage.objects).next() {
+        return Err(Error::Damaged(format!(
+            "a list can not be read, so nothing is swept; delete the backups that `spline backup ls` shows as damaged: store={store} key={}",
+            shelf.path(key)
+        )));
+    }
+
+    // A list may also be missing because another sweep took it, after a backup that this one does not know was built on it.
+    if !needed.unreadable.is_empty()
+        || !superseded.unreadable.is_empty() && has_died(shelf, superseded).await?
+    {
+        return Err(Error::Unavailable(format!(
+            "a list was missing, so nothing is swept; try again, or remove the pin that `spline backup ls` shows for a deleted backup: store={store} folder={}",
+            shelf.path("")
+        )));
+    }
+
+    // A deletion on a full store has met this pin, and is about to put the manifest back.
+    let mut unfinished = survey.pins.keys().filter(|id| survey.is_unfinished(**id));
+    match unfinished.find_map(|id| Some(Key::Pin(*id, survey.users(*id).next()?.clone()))) {
+        None => Ok(()),
+        Some(pin) => Err(Error::Unavailable(format!(
+            "a pinned backup has no manifest, so nothing is swept; try again, or remove the pin from the store: store={store} key={:?}",
+            shelf.path(pin)
+        ))),
+    }
+}
+
+/// The time that ages are counted to. Where one decides, the store's clock must agree: to a worker, all that a file server with a late
+/// clock has just written looks old.
+async fn now(shelf: &Shelf, survey: &Survey, items: &[Item], running: &[BackupId]) -> Result<SystemTime> {
+    let now = SystemTime::now();
+    let expires = |item: &Item| is_partial(item) || matches!(Key::parse(&item.name), Some(Key::Deleted(_)));
+    if !items.iter().any(|item| is_old(item, now) && expires(item))
+        && abandoned(survey, items, running, now).is_empty()
+    {
+        return Ok(now);
+    }
+    Ok(shelf.store.clock().await?.unwrap_or(SystemTime::UNIX_EPOCH).min(now))
+}
+
+/// Marks the backups that need archived objects, and unmarks the others. Returns how many objects, and the marks that are not written.
+async fn mark_archived(
+    shelf: &Shelf,
+    survey: &Survey,
+    needed: &Inventory,
+    items: &[Item],
+) -> Result<(u64, Vec<Key>)> {
+    let mut objects = archive::objects(shelf, items).await?;
+    // What an archived list names is not known.
+    objects.retain(|object| needed.names(object) || !needed.archived.is_empty());
+    objects.extend(&needed.archived);
+
+    let backups = archive::backups(shelf, survey.counted(), &objects).await?;
+    let marks = |ids: BTreeSet<BackupId>| ids.into_iter().map(Key::Archived).collect::<Vec<_>>();
+    let unwritten = shelf.try_marks(marks(&backups - &survey.archived)).await?;
+    each(marks(&survey.archived - &backups), |key| shelf.remove(key)).await?;
+    Ok((objects.len() as u64, unwritten))
 }
 
 /// Whether one of these backups counts no more.
@@ -102,13 +242,13 @@ async fn has_died(shelf: &Shelf, backups: &Inventory) -> Result<bool> {
 }
 
 /// Reads the data that is not listed with its length, and marks what is damaged.
-async fn find_damage(shelf: &Shelf, needed: &Inventory, items: &[Item]) -> Result<BTreeSet<Object>> {
+async fn find_damage(shelf: &Shelf, needed: &Inventory, items: &[Item]) -> Result<Damage> {
     let lengths: BTreeMap<_, _> = items.iter().map(|item| (&item.name, item.length)).collect();
     let suspects =
         needed.data.iter().filter(|(key, entry)| lengths.get(&key.to_string()) != Some(&entry.length.into()));
     let suspects = suspects.map(|(key, entry)| (*key, *entry)).collect();
     let bad = each(suspects, |(key, entry)| async move {
-        Ok(if_intact(shelf.data(key, entry).await)?.is_none().then_some(key))
+        Ok(is_damaged(shelf.data_in_turn(key, entry).await)?.then_some(key))
     })
     .await?;
     mark_damage(shelf, bad.into_iter().flatten().chain(needed.unreadable.clone()).collect(), Survey::kept)
@@ -119,12 +259,17 @@ fn is_old(item: &Item, now: SystemTime) -> bool {
     now.duration_since(item.written).is_ok_and(|age| age > GRACE)
 }
 
+/// Whether a worker is writing this file to a directory, or was killed while it did.
+fn is_partial(item: &Item) -> bool {
+    item.name.contains("/.") && item.name.ends_with(".part")
+}
+
 /// The backup whose work a key shows. For the pin of an attempt, that is not the pinned one.
 fn author(key: &Key) -> Option<BackupId> {
     match key {
         Key::Object(_) | Key::Damaged(_) => Some(key.id()),
         Key::Pin(_, user) => Writer::of_user(user).map(|writer| writer.id),
-        Key::Deleted(_) => None,
+        Key::Deleted(_) | Key::Archived(_) => None,
     }
 }
 
@@ -136,9 +281,7 @@ fn abandoned(survey: &Survey, items: &[Item], running: &[BackupId], now: SystemT
             *idle.entry(id).or_insert(true) &= is_old(item, now) && !item.name.starts_with("b/");
         }
     }
-    idle.retain(|id, is_idle| {
-        *is_idle && survey.manifest(*id).is_none() && !survey.deleted.contains(id) && !running.contains(id)
-    });
+    idle.retain(|id, is_idle| *is_idle && survey.is_unfinished(*id) && !running.contains(id));
     idle.into_keys().collect()
 }
 
@@ -146,21 +289,21 @@ fn abandoned(survey: &Survey, items: &[Item], running: &[BackupId], now: SystemT
 fn rubbish(
     survey: &Survey,
     mut items: Vec<Item>,
-    is_named: impl Fn(&Object) -> bool,
+    is_unused: impl Fn(&Object) -> bool,
     now: SystemTime,
 ) -> Vec<Item> {
     let present: BTreeSet<_> = items.iter().filter_map(|item| author(&Key::parse(&item.name)?)).collect();
     items.retain(|item| match Key::parse(&item.name) {
-        Some(Key::Object(object) | Key::Damaged(object)) => {
-            survey.is_dead(object.writer().id) && !is_named(&object)
-        }
-        Some(Key::Pin(..)) => false,
+        Some(Key::Object(object) | Key::Damaged(object)) => is_unused(&object),
+        Some(Key::Pin(..) | Key::Archived(_)) => false,
         // It outlives the rest, for a manifest that comes late.
         Some(Key::Deleted(id)) => {
             is_old(item, now) && survey.is_dead(id) && survey.manifest(id).is_none() && !present.contains(&id)
         }
-        // What a killed worker was writing to a directory.
-        None => item.name.contains("/.") && item.name.ends_with(".part") && is_old(item, now),
+        None => {
+            let backup = item.name.split('/').nth(1).and_then(|folder| folder.parse().ok());
+            is_partial(item) && (is_old(item, now) || backup.is_some_and(|id| survey.is_dead(id)))
+        }
     });
     items
 }

@@ -1,7 +1,11 @@
+mod archives;
 mod backups;
 mod damage;
+mod directories;
 mod formats;
+mod full;
 mod races;
+mod read_only;
 mod simulated;
 mod stores;
 mod volume;

@@ -2,11 +2,14 @@
 //!
 //! It names only objects of its pinned base, and objects of its own id. Sweeps take neither (`backup_restores`).
 
-use crate::error::if_intact;
+use crate::archive;
+use crate::catalog::count_damage;
+use crate::error::if_readable;
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment};
+use crate::inventory::mark_damage;
 use crate::key::{Key, Object, Writer};
 use crate::plan::{self, Step};
-use crate::shelf::{Shelf, compute};
+use crate::shelf::{Medium, Shelf, compute};
 use crate::store::{PARALLEL, each};
 use crate::survey::Survey;
 use crate::{BackupId, BackupRef, Error, Info, Progress, Result, Store};
@@ -16,7 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use spline_types::limits::VOLUME_BACKUPS_MAX;
 use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex};
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 /// A snapshot.
 pub trait Source: Sync {
@@ -72,21 +75,34 @@ impl Store {
     pub async fn back_up(&self, job: &Job, source: &impl Source, progress: &Progress) -> Result<Outcome> {
         let (shelf, id) = (Shelf::new(self, &job.backup.family)?, job.backup.id);
         let (read_before, sent_before) = (progress.read_bytes(), progress.sent_bytes());
+        let medium = shelf.medium().await?;
         let survey = shelf.survey().await?;
         if survey.deleted.contains(&id) {
             return Err(self.no_such(id));
         }
-        let hurt = survey.damaged.iter().filter_map(|object| object.segment()).collect();
         let writer = Writer::new(id, job.attempt);
-        let upload =
-            Upload { shelf, survey, hurt, writer, job, source, progress, slots: Semaphore::new(PARALLEL) };
+        let (shunned, shunned_segments, suspects) = Default::default();
+        let slots = Semaphore::new(PARALLEL);
+        let mut upload = Upload {
+            shelf,
+            medium,
+            survey,
+            shunned,
+            shunned_segments,
+            suspects,
+            writer,
+            job,
+            source,
+            progress,
+            slots,
+        };
         let (manifest, base, mismatch) = match upload.finished().await? {
             Some(manifest) => (manifest, None, false),
             None => upload.make().await?,
         };
         // Also after another attempt has finished: this ends the pins of all attempts in between.
         let key = Object::Manifest(writer, job.era);
-        upload.send(key, &format::encode_manifest(key, &manifest)).await?;
+        upload.send_index(key, &format::encode_manifest(key, &manifest)).await?;
         upload.shelf.open(id).await?;
         if let Some(base) = base {
             upload.unpin(base).await;
@@ -103,10 +119,14 @@ impl Store {
 
 struct Upload<'a, S> {
     shelf: Shelf,
+    medium: Medium,
     /// Taken at the start.
     survey: Survey,
-    /// Segments in which some backup is damaged.
-    hurt: BTreeSet<SegmentIndex>,
+    /// Objects that the backup must not name: they are damaged or archived.
+    shunned: BTreeSet<Object>,
+    shunned_segments: BTreeSet<SegmentIndex>,
+    /// Lists of the base that it has found damaged.
+    suspects: Mutex<BTreeSet<Object>>,
     writer: Writer,
     job: &'a Job,
     source: &'a S,
@@ -116,11 +136,13 @@ struct Upload<'a, S> {
 }
 
 impl<S: Source> Upload<'_, S> {
-    /// The manifest of another attempt.
+    /// The manifest of another attempt, unless that names something damaged.
     async fn finished(&self) -> Result<Option<Manifest>> {
         match self.survey.manifest(self.writer.id) {
             Some(key) if key == Object::Manifest(key.writer(), self.job.era) => {
-                if_intact(self.shelf.manifest(key).await)
+                let Some(manifest) = if_readable(self.shelf.manifest(key).await)? else { return Ok(None) };
+                let damaged = count_damage(&self.shelf, &manifest, &self.survey.damaged).await?;
+                Ok((damaged == 0).then_some(manifest))
             }
             Some(key) => Err(Error::Invalid(format!(
                 "the id belongs to another snapshot's backup, start a new backup: key={key}"
@@ -130,7 +152,7 @@ impl<S: Source> Upload<'_, S> {
     }
 
     /// Writes data and lists. Returns the manifest, the pinned base, and whether that failed the comparison.
-    async fn make(&self) -> Result<(Manifest, Option<BackupId>, bool)> {
+    async fn make(&mut self) -> Result<(Manifest, Option<BackupId>, bool)> {
         let (job, geometry) = (self.job, self.source.geometry());
         if self.survey.counted().len() >= VOLUME_BACKUPS_MAX {
             return Err(Error::Refused(format!(
@@ -139,6 +161,10 @@ impl<S: Source> Upload<'_, S> {
             )));
         }
         let (base_id, base) = self.pin_base().await?.unzip();
+        self.shunned = self.archived(base_id).await?;
+        self.shunned.extend(&self.survey.damaged);
+        self.shunned_segments = self.shunned.iter().filter_map(|object| object.segment()).collect();
+
         let changes = self.source.changes(base.as_ref().map(|base| base.era)).await.map_err(Error::Source)?;
         let mut steps = plan::steps(geometry.size, &changes, base.as_ref());
         let samples = plan::samples(&steps, self.writer.id.get());
@@ -157,7 +183,36 @@ impl<S: Source> Upload<'_, S> {
             own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
         };
         let segments = written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
-        Ok((Manifest { geometry, era: job.era, label, segments }, base_id, mismatch))
+        let manifest = Manifest { geometry, era: job.era, label, segments };
+
+        self.check_new_damage(&manifest).await?;
+        let suspects = std::mem::take(self.suspects.get_mut());
+        if let Err(error) = mark_damage(&self.shelf, suspects, Survey::counted).await {
+            tracing::warn!(%error, "damage can not be marked, run spline backup verify");
+        }
+        Ok((manifest, base_id, mismatch))
+    }
+
+    /// The archived objects of the volume, if a sweep has found that the base needs some.
+    async fn archived(&self, base: Option<BackupId>) -> Result<BTreeSet<Object>> {
+        match base {
+            Some(base) if self.shelf.survey_of(&["a/"]).await?.archived.contains(&base) => {
+                archive::objects(&self.shelf, &self.shelf.store.items(&self.shelf.path("")).await?).await
+            }
+            _ => Ok(BTreeSet::new()),
+        }
+    }
+
+    /// Fails if the manifest names what others have marked since the start. The next attempt knows the marks, and keeps the rest.
+    async fn check_new_damage(&self, manifest: &Manifest) -> Result<()> {
+        let marked = &self.shelf.survey_of(&["x/"]).await?.damaged - &self.survey.damaged;
+        match count_damage(&self.shelf, manifest, &marked).await? {
+            0 => Ok(()),
+            objects => Err(Error::Unavailable(format!(
+                "data that this backup builds on was found damaged meanwhile, try again: store={} objects={objects}",
+                self.shelf.store.name
+            ))),
+        }
     }
 
     async fn pin_base(&self) -> Result<Option<(BackupId, Manifest)>> {
@@ -168,7 +223,9 @@ impl<S: Source> Upload<'_, S> {
         for id in self.survey.bases(self.job.era).into_iter().filter(|id| *id != self.writer.id) {
             match self.shelf.pin(id, &self.writer.user()).await {
                 Ok(base) if base.geometry.size <= self.source.geometry().size => return Ok(Some((id, base))),
-                Ok(_) | Err(Error::NotFound(_) | Error::Damaged(_)) => self.unpin(id).await,
+                Ok(_) | Err(Error::NotFound(_) | Error::Damaged(_) | Error::Archived(_)) => {
+                    self.unpin(id).await
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -191,10 +248,15 @@ impl<S: Source> Upload<'_, S> {
         Ok(keys.into_iter().filter_map(list).collect())
     }
 
-    /// The base's list; `None` if it is damaged.
+    /// The base's list; `None` if it is damaged or archived.
     async fn base_list(&self, step: &Step) -> Result<Option<List>> {
         let Some(base) = step.base else { return Ok(Some(List::new())) };
-        if_intact(self.shelf.list(Object::List(base.writer, step.index)).await)
+        let key = Object::List(base.writer, step.index);
+        let list = self.shelf.list(key).await;
+        if matches!(list, Err(Error::Damaged(_))) {
+            self.suspects.lock().await.insert(key);
+        }
+        if_readable(list)
     }
 
     /// Whether an eighth that is called unchanged differs from the base.
@@ -223,10 +285,12 @@ impl<S: Source> Upload<'_, S> {
         earlier: Option<Object>,
     ) -> Result<Option<(SegmentIndex, Segment, u64)>> {
         let index = step.index;
-        if step.is_as_base() && !self.hurt.contains(&index) {
+        // Also if nothing has changed: a damaged list would cost this backup a whole segment.
+        let base = self.base_list(&step).await?;
+        if base.is_some() && step.is_as_base() && !self.shunned_segments.contains(&index) {
             return Ok(step.base.map(|segment| (index, segment, 0)));
         }
-        let (mut list, missing) = self.inherit(&step, earlier).await?;
+        let (mut list, missing) = self.inherit(&step, base, earlier).await?;
         self.progress.add_total(self.bytes_of(index, missing.without(step.changed)));
         self.progress.add_done(self.bytes_of(index, step.changed.without(missing)));
         let mut uploads: FuturesUnordered<_> =
@@ -238,7 +302,7 @@ impl<S: Source> Upload<'_, S> {
             return Ok(None);
         }
         let key = Object::List(self.writer, index);
-        self.send(key, &format::encode_list(key, &list)).await?;
+        self.send_index(key, &format::encode_list(key, &list)).await?;
         let mut stored = Eighths::NONE;
         list.keys().for_each(|eighth| stored.add(*eighth));
         let length = |entry: &Entry| u64::from(entry.length);
@@ -251,8 +315,13 @@ impl<S: Source> Upload<'_, S> {
     }
 
     /// What the store has of a segment already, and the eighths that are left to read.
-    async fn inherit(&self, step: &Step, earlier: Option<Object>) -> Result<(List, Eighths)> {
-        let (mut list, mut missing) = match self.base_list(step).await? {
+    async fn inherit(
+        &self,
+        step: &Step,
+        base: Option<List>,
+        earlier: Option<Object>,
+    ) -> Result<(List, Eighths)> {
+        let (mut list, mut missing) = match base {
             Some(list) => (list, step.changed),
             None => (List::new(), step.filled),
         };
@@ -260,12 +329,12 @@ impl<S: Source> Upload<'_, S> {
         list.retain(|eighth, _| unchanged.has(*eighth));
         if let Some(key) = earlier {
             // The other entries are from that attempt's base, which this one may not have pinned.
-            let entries = if_intact(self.shelf.list(key).await)?.into_iter().flatten();
+            let entries = if_readable(self.shelf.list(key).await)?.into_iter().flatten();
             list.extend(entries.filter(|(_, entry)| entry.writer.id == self.writer.id));
         }
         let mut present = Eighths::NONE;
         for (eighth, entry) in &list {
-            match self.survey.damaged.contains(&Object::Data(entry.writer, step.index, *eighth)) {
+            match self.shunned.contains(&Object::Data(entry.writer, step.index, *eighth)) {
                 true => missing.add(*eighth),
                 false => present.add(*eighth),
             }
@@ -299,6 +368,12 @@ impl<S: Source> Upload<'_, S> {
         }
         self.progress.add_read(range.length());
         Ok(format::trim(data))
+    }
+
+    /// Sends a list or the manifest, to the disk that has what it names.
+    async fn send_index(&self, key: Object, bytes: &Bytes) -> Result<()> {
+        self.shelf.check_medium(self.medium).await?;
+        self.send(key, bytes).await
     }
 
     async fn send(&self, key: Object, bytes: &Bytes) -> Result<()> {

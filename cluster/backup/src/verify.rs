@@ -1,25 +1,29 @@
 //! Reads backups and compares their hashes.
 
-use crate::error::if_intact;
 use crate::inventory::{Inventory, mark_damage};
-use crate::key::Key;
+use crate::key::{Key, Object};
 use crate::shelf::Shelf;
 use crate::store::each;
 use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use rand::seq::SliceRandom;
-use std::collections::BTreeSet;
 
 /// What a verification found.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Verified {
+    /// Backups that it looked at. If a whole store has none, nothing was verified.
+    pub backups: u64,
     /// Data objects that it read.
     pub objects: u64,
     /// Their bytes in the store.
     pub read_bytes: u64,
     /// Objects that are missing or damaged.
     pub damaged_objects: u64,
-    /// If there are any: all damaged backups of the volume.
+    /// Those of them that a full or read-only store did not let it mark. New backups may name these.
+    pub unmarked_objects: u64,
+    /// Objects that it could not read, because they are in an archive class.
+    pub archived_objects: u64,
+    /// If any are damaged: all damaged backups of the volume.
     pub hurt: Vec<BackupId>,
 }
 
@@ -40,6 +44,7 @@ impl Store {
             return Err(Error::Invalid(format!("not a part, use 0% to 100%: value={percent}%")));
         }
         let shelf = &Shelf::new(self, family)?;
+        let medium = shelf.medium().await?;
         let survey = shelf.survey().await?;
         let mut manifests = survey.counted();
         if let Some(id) = only {
@@ -52,25 +57,58 @@ impl Store {
         chosen.shuffle(&mut rand::rng());
         chosen.truncate((chosen.len() * percent as usize).div_ceil(100));
         chosen.extend(marked);
-        let (objects, read_bytes) =
-            (chosen.len() as u64, chosen.iter().map(|(_, entry)| u64::from(entry.length)).sum());
-        progress.add_total(read_bytes);
-        let bad = each(chosen, |(key, entry)| async move {
-            let data = if_intact(shelf.data(key, entry).await)?;
-            progress.add_read(entry.length.into());
-            progress.add_done(entry.length.into());
-            Ok(data.is_none().then_some(key))
+        progress.add_total(chosen.iter().map(|(_, entry)| u64::from(entry.length)).sum());
+
+        let reads = each(chosen, |(key, entry)| async move {
+            let read = match shelf.data_in_turn(key, entry).await {
+                Ok(_) => Read::Intact,
+                Err(Error::Damaged(_)) => Read::Damaged,
+                Err(Error::Archived(_)) => Read::Archived,
+                Err(error) => return Err(error),
+            };
+            let length = u64::from(entry.length);
+            progress.add_read(if read == Read::Archived { 0 } else { length });
+            progress.add_done(length);
+            Ok((key, length, read))
         });
-        let bad: BTreeSet<_> = bad.await?.into_iter().flatten().chain(inventory.unreadable.clone()).collect();
-        let mended = survey.damaged.difference(&bad).filter(|key| inventory.names(key)).copied().collect();
-        each(mended, |key| shelf.remove(Key::Damaged(key))).await?;
-        let damaged_objects = mark_damage(shelf, bad, Survey::counted).await?.len() as u64;
-        let listed = if damaged_objects > 0 { self.list(family).await? } else { Vec::new() };
-        let hurt = listed
-            .iter()
-            .filter(|listed| listed.damaged_objects > 0)
-            .map(|listed| listed.backup.id)
-            .collect();
-        Ok(Verified { objects, read_bytes, damaged_objects, hurt })
+        let (mut bad, mut archived) = (inventory.unreadable.clone(), inventory.archived.clone());
+        let mut verified = Verified { backups: inventory.manifests.len() as u64, ..Verified::default() };
+        for (key, length, read) in reads.await? {
+            if read == Read::Archived {
+                archived.insert(key);
+                continue;
+            }
+            bad.extend((read == Read::Damaged).then_some(key));
+            verified.objects += 1;
+            verified.read_bytes += length;
+        }
+        shelf.check_medium(medium).await?;
+
+        let is_intact = |key: &&Object| inventory.names(key) && !archived.contains(key);
+        let mended = survey.damaged.difference(&bad).filter(is_intact).copied().collect();
+        match each(mended, |key| shelf.remove(Key::Damaged(key))).await {
+            Ok(_) | Err(Error::ReadOnly(_)) => (),
+            Err(error) => return Err(error),
+        }
+
+        let damage = mark_damage(shelf, bad, Survey::counted).await?;
+        if !damage.objects.is_empty() {
+            let listed = self.list_with(family, &damage.objects).await?;
+            let hurt = listed.iter().filter(|listed| listed.damaged_objects > 0);
+            verified.hurt = hurt.map(|listed| listed.backup.id).collect();
+        }
+        Ok(Verified {
+            damaged_objects: damage.objects.len() as u64,
+            unmarked_objects: damage.unwritten.len() as u64,
+            archived_objects: archived.len() as u64,
+            ..verified
+        })
     }
+}
+
+#[derive(PartialEq, Eq)]
+enum Read {
+    Intact,
+    Damaged,
+    Archived,
 }

@@ -2,56 +2,109 @@
 //!
 //! Only `prepare` makes the top folder. Where it is missing, the file system is not mounted: that is an error, and no empty store.
 
-use super::{Answer, Backend, Item, OBJECT_BYTES_MAX, aside};
-use crate::Error;
-use crate::key::ROOT;
+use super::{Activity, Answer, Backend, Item, OBJECT_BYTES_MAX, aside};
+use crate::key::{ROOT, is_plain};
+use crate::{Error, Result};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::Semaphore;
+
+/// Most threads that work in one directory. One that hangs in the kernel can not be ended, so it counts until it returns.
+const THREADS_MAX: usize = 32;
+/// And in all directories. The rest of tokio's 512 are left for hashing, packing and looking up names.
+const ALL_THREADS_MAX: usize = 384;
+/// Most folders in a listed name. Keys have two; a link may lead in a circle.
+const DEPTH_MAX: usize = 4;
 
 pub(super) struct Directory(pub(super) PathBuf);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
 impl Directory {
+    /// Runs `work` on a thread, when the directory may have one more.
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        static ALL: Semaphore = Semaphore::const_new(ALL_THREADS_MAX);
+        /// By path, because threads outlive a store that is opened anew.
+        static EACH: Mutex<BTreeMap<PathBuf, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+        let threads = {
+            let mut each = EACH.lock().unwrap_or_else(PoisonError::into_inner);
+            each.retain(|_, threads| Arc::strong_count(threads) > 1);
+            each.entry(self.0.clone()).or_insert_with(|| Arc::new(Semaphore::new(THREADS_MAX))).clone()
+        };
+
+        let permits = (threads.acquire_owned().await, ALL.acquire().await);
+        let work = move || {
+            let _permits = permits;
+            work()
+        };
+        aside(work).await?
+    }
+
     /// Calls `work` with the top folder and the key's path.
     fn run<T: Send + 'static>(
         &self,
+        access: Access,
         key: &str,
-        work: impl FnOnce(&Path, &Path) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&Path, &Path, &Activity) -> io::Result<T> + Send + 'static,
     ) -> Answer<'_, T> {
         let (top, path) = (self.0.join(ROOT), self.0.join(key));
-        let checked = move || {
+        let checked = move |activity: Activity| {
             let is_mounted = || {
                 fs::metadata(&top).map_err(|error| match error.kind() {
                     ErrorKind::NotFound => Error::Unavailable(format!(
-                        "{} is missing, mount the store's directory on each worker's host",
+                        "{} is missing, mount the store's directory on each worker's host, or for a new disk run `spline backup store add` again",
                         top.display()
                     )),
-                    _ => judge(&top, &error),
+                    _ => judge(Access::Read, &top, &error),
                 })
             };
             is_mounted()?;
-            let result = work(&top, &path);
+            let result = work(&top, &path, &activity);
             is_mounted()?;
-            result.map_err(|error| judge(&path, &error))
+            result.map_err(|error| judge(access, &path, &error))
         };
-        Box::pin(async { aside(checked).await? })
+        Box::pin(async move {
+            let activity = Activity::current();
+            self.on_thread(move || checked(activity)).await
+        })
     }
 }
 
-fn judge(path: &Path, error: &io::Error) -> Error {
-    let remedy = match error.kind() {
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-            "let the worker's user and service write to it"
+/// What is not known to last is repeated, such as a stale handle of NFS, or a file that a client of SMB holds open.
+fn judge(access: Access, path: &Path, error: &io::Error) -> Error {
+    let (kind, remedy): (fn(String) -> Error, _) = match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => (
+            Error::ReadOnly,
+            "can not write to the backup directory; mount it read-write, and under systemd add it to `ReadWritePaths=` with \
+             `systemctl edit spline-worker`",
+        ),
+        ErrorKind::PermissionDenied if access == Access::Write => (
+            Error::ReadOnly,
+            "can not write to the backup directory, let the worker's user and service write to it",
+        ),
+        ErrorKind::PermissionDenied => {
+            (Error::Refused, "can not use the backup directory, let the worker's user and service read it")
         }
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "make room in it",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (
+            Error::Full,
+            "the backup directory is full, make room in it with `spline backup rm` and `spline backup sweep`",
+        ),
         _ => return Error::Unavailable(format!("{}: {error}", path.display())),
     };
-    Error::Refused(format!(
-        "can not use the backup directory, {remedy}: path={} cause={error}",
-        path.display()
-    ))
+    kind(format!("{remedy}: path={} cause={error}", path.display()))
 }
 
 fn unless<T>(kind: ErrorKind, result: io::Result<T>) -> io::Result<Option<T>> {
@@ -66,26 +119,67 @@ fn make_folder(path: &Path) -> io::Result<()> {
     unless(ErrorKind::AlreadyExists, fs::DirBuilder::new().mode(0o770).create(path)).map(drop)
 }
 
+/// SMB and many file systems in user space can not sync a folder. Their servers decide when a name is durable.
+fn if_supported(sync: io::Result<()>) -> io::Result<()> {
+    match sync {
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        other => other,
+    }
+}
+
+fn sync_folder(folder: &Path) -> io::Result<()> {
+    if_supported(File::open(folder)?.sync_all())
+}
+
+fn read(path: &Path) -> io::Result<Option<Bytes>> {
+    let Some(metadata) = unless(ErrorKind::NotFound, fs::metadata(path))? else { return Ok(None) };
+    // Opening a FIFO would take the thread for ever.
+    if !metadata.is_file() {
+        return Err(io::Error::other("not a regular file, remove it"));
+    }
+
+    let Some(file) = unless(ErrorKind::NotFound, File::open(path))? else { return Ok(None) };
+    let mut bytes = Vec::with_capacity(metadata.len().min(OBJECT_BYTES_MAX as u64) as usize);
+    file.take(OBJECT_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+    Ok(Some(bytes.into()))
+}
+
 fn write(top: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let folders: Vec<_> = path.ancestors().skip(1).take_while(|folder| folder.starts_with(top)).collect();
     folders.iter().rev().skip(1).try_for_each(|folder| make_folder(folder))?;
+
     let partial = path.with_file_name(format!(".{:016x}.part", rand::random::<u64>()));
     let mut file = File::options().write(true).create_new(true).mode(0o660).open(&partial)?;
-    let written =
-        file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, path));
-    // If the removal fails too, a sweep takes the file.
-    written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    // SMB may refuse to rename an open file.
+    drop(file);
+    let renamed = written.and_then(|()| fs::rename(&partial, path));
+    if let Err(error) = renamed {
+        // If the removal fails too, a sweep takes the file.
+        let _ = fs::remove_file(&partial);
+        // SMB and SFTP may refuse to replace a file. A key has one content, so there is no need.
+        if read(path).ok().flatten().is_none_or(|present| present != bytes) {
+            return Err(error);
+        }
+    }
+
     // Also folders that were there: who made them may not have synced them yet.
-    folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
+    folders.into_iter().try_for_each(sync_folder)
 }
 
 /// The names in a folder, with what they are.
-fn entries(folder: &Path) -> io::Result<Vec<(String, fs::Metadata)>> {
+fn entries(folder: &Path, activity: &Activity) -> io::Result<Vec<(String, fs::Metadata)>> {
     let mut found = Vec::new();
     for entry in unless(ErrorKind::NotFound, fs::read_dir(folder))?.into_iter().flatten() {
         let entry = entry?;
-        let metadata = unless(ErrorKind::NotFound, fs::metadata(entry.path()))?;
-        found.extend(entry.file_name().into_string().ok().zip(metadata));
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        match unless(ErrorKind::NotFound, fs::metadata(entry.path())) {
+            Ok(metadata) => found.extend(metadata.map(|metadata| (name, metadata))),
+            // Keys have no other characters before their first dash. The rest is somebody else's, who may keep it locked.
+            Err(error) if name.split('-').next().is_some_and(is_plain) => return Err(error),
+            Err(_) => (),
+        }
+        activity.note();
     }
     Ok(found)
 }
@@ -94,40 +188,48 @@ impl Backend for Directory {
     fn prepare(&self) -> Answer<'_, ()> {
         let path = self.0.clone();
         let prepare = move || {
-            make_folder(&path.join(ROOT)).and_then(|()| File::open(&path)?.sync_all()).map_err(|error| {
+            make_folder(&path.join(ROOT)).and_then(|()| sync_folder(&path)).map_err(|error| {
                 match error.kind() {
                     ErrorKind::NotFound | ErrorKind::NotADirectory => Error::Refused(format!(
                         "no such directory, make or mount it on each worker's host: path={}",
                         path.display()
                     )),
-                    _ => judge(&path, &error),
+                    _ => judge(Access::Write, &path, &error),
                 }
             })
         };
-        Box::pin(async { aside(prepare).await? })
+        Box::pin(self.on_thread(prepare))
     }
 
-    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()> {
-        self.run(key, move |top, path| write(top, path, &bytes))
-    }
-
-    fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
-        self.run(key, |_, path| {
-            let Some(file) = unless(ErrorKind::NotFound, File::open(path))? else { return Ok(None) };
-            let length = file.metadata()?.len().min(OBJECT_BYTES_MAX as u64);
-            let mut bytes = Vec::with_capacity(length as usize);
-            file.take(length).read_to_end(&mut bytes)?;
-            Ok(Some(bytes.into()))
+    /// Disks that take turns may have the same device and inode, but their top folders were not made at the same time.
+    fn medium(&self) -> Answer<'_, Option<u64>> {
+        self.run(Access::Read, ROOT, |top, _, _| {
+            let top = fs::metadata(top)?;
+            Ok(Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((
+                top.dev(),
+                top.ino(),
+                top.created().ok(),
+            ))))
         })
     }
 
+    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()> {
+        self.run(Access::Write, key, move |top, path, _| write(top, path, &bytes))
+    }
+
+    fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
+        self.run(Access::Read, key, |_, path, _| read(path))
+    }
+
     fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
-        self.run(key, |_, path| Ok(unless(ErrorKind::NotFound, fs::metadata(path))?.map(|file| file.len())))
+        self.run(Access::Read, key, |_, path, _| {
+            Ok(unless(ErrorKind::NotFound, fs::metadata(path))?.map(|file| file.len()))
+        })
     }
 
     /// Does not sync: what comes back after a power cut only takes space.
     fn remove<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
-        self.run(key, |top, path| {
+        self.run(Access::Write, key, |top, path, _| {
             unless(ErrorKind::NotFound, fs::remove_file(path))?;
             // Ends at the first folder that is not empty. A write that loses its folder by this is repeated.
             let _ = path.ancestors().skip(1).take_while(|folder| *folder != top).try_for_each(fs::remove_dir);
@@ -136,19 +238,24 @@ impl Backend for Directory {
     }
 
     fn items<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<Item>> {
-        self.run(folder, |_, path| {
+        self.run(Access::Read, folder, |_, path, activity| {
             let (mut items, mut folders) = (Vec::new(), vec![String::new()]);
             while let Some(folder) = folders.pop() {
-                for (name, entry) in entries(&path.join(&folder))? {
-                    let name = format!("{folder}{name}");
-                    match entry.is_dir() {
-                        true => folders.push(name + "/"),
-                        false => items.push(Item {
+                for (name, entry) in entries(&path.join(&folder), activity)? {
+                    if !entry.is_dir() {
+                        let name = format!("{folder}{name}");
+                        items.push(Item {
                             name,
                             length: entry.len(),
                             written: entry.modified()?,
                             class: None,
-                        }),
+                        });
+                        continue;
+                    }
+                    // FAT may show short names in capitals. Folders such as `@eaDir` may be closed, or huge.
+                    let name = name.to_ascii_lowercase();
+                    if is_plain(&name) && folder.matches('/').count() < DEPTH_MAX {
+                        folders.push(format!("{folder}{name}/"));
                     }
                 }
             }
@@ -157,8 +264,15 @@ impl Backend for Directory {
     }
 
     fn folders<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<String>> {
-        self.run(folder, |_, path| {
-            Ok(entries(path)?.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name).collect())
+        self.run(Access::Read, folder, |_, path, activity| {
+            Ok(entries(path, activity)?
+                .into_iter()
+                .filter(|(_, entry)| entry.is_dir())
+                .map(|(name, _)| name)
+                .collect())
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,10 +6,11 @@ use crate::{Cache, Error, Job, Progress};
 use futures_util::future::try_join_all;
 use spline_types::limits::VOLUME_BACKUPS_MAX;
 use std::pin::pin;
+use std::time::Duration;
 use tokio::time::timeout;
 
 #[tokio::test]
-async fn a_backup_of_a_terabyte_costs_what_has_changed() {
+async fn a_backup_of_a_terabyte_costs_its_lists_and_what_has_changed() {
     let (world, mut volume) = (World::default(), Volume::new(1 << 40));
     let base = volume.cut(&(0..1024).map(|segment| (segment * 512, 9)).collect::<Vec<_>>());
     base.attempt(&world.store(), 1).await.unwrap();
@@ -20,7 +21,8 @@ async fn a_backup_of_a_terabyte_costs_what_has_changed() {
         (outcome.base, outcome.read_bytes, outcome.info.own_bytes),
         (Some(base.id()), (2 + 4) * EIGHTH, 6 + 7)
     );
-    assert!(world.state().requests < 40 && outcome.sent_bytes < 100_000);
+    // Each list is read.
+    assert!(world.state().requests < 1024 + 45 && outcome.sent_bytes < 100_000);
     next.restore(&world.store()).await.unwrap();
 }
 
@@ -52,6 +54,19 @@ async fn a_base_is_neither_newer_nor_larger() {
 }
 
 #[tokio::test]
+async fn the_last_eighth_of_a_smaller_base_is_read_again() {
+    let (store, mut volume) = (World::default().store(), Volume::new(300 * EIGHTH + 100));
+    // Restored metadata has taken the size back, and the data beyond it stays.
+    let writes: Vec<_> = (0..300).map(|eighth| (eighth, 1)).chain([(300, 200)]).collect();
+    volume.cut(&writes).attempt(&store, 1).await.unwrap();
+    volume.size = 301 * EIGHTH;
+
+    let grown = volume.cut(&[]);
+    assert_eq!(grown.save(&store).await.info.own_bytes, 201);
+    assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, 0);
+}
+
+#[tokio::test]
 async fn a_change_that_was_not_reported_makes_a_full_backup() {
     let (store, mut volume) = (World::default().store(), Volume::new(1 << 30));
     volume.cut(&[(0, 1), (1, 0)]).save(&store).await;
@@ -61,7 +76,7 @@ async fn a_change_that_was_not_reported_makes_a_full_backup() {
 }
 
 /// An attempt that dies when it has written two of three lists.
-async fn half_done() -> (World, Volume) {
+pub(super) async fn half_done() -> (World, Volume) {
     let snapshot = Volume::new(3 << 30).cut(&[(0, 1), (512, 2), (1024, 3)]);
     let world = World::default();
     timeout(LONG, snapshot.attempt(&world.stopping(15).0, 1)).await.unwrap_err();
@@ -93,6 +108,16 @@ async fn half_a_backup_is_given_up_after_30_days_without_a_task() {
     }
     assert_eq!(world.keys(""), [format!("{FOLDER}x/{}", snapshot.id())]);
     assert!(matches!(snapshot.attempt(&store, 2).await, Err(Error::NotFound(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_clock_of_the_store_makes_nothing_old() {
+    let (world, snapshot) = half_done().await;
+    world.pass_days(9000);
+    world.state().clock_lag = Duration::from_secs(9000 * 86_400);
+
+    sweep(&world.store()).await.unwrap();
+    snapshot.attempt(&world.store(), 2).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,15 +1,17 @@
 //! Objects that are lost or rot.
 
-use super::simulated::{FOLDER, World, sweep};
+use super::simulated::{FOLDER, LONG, World, sweep};
 use super::volume::{Volume, family};
 use crate::{Error, Progress, Store, Verified};
+use std::pin::pin;
+use tokio::time::timeout;
 
-async fn verify(store: &Store, percent: u32) -> Verified {
+pub(super) async fn verify(store: &Store, percent: u32) -> Verified {
     store.verify(&family(), None, percent, &Progress::default()).await.unwrap()
 }
 
 /// A second call undoes it.
-fn rot(world: &World, key: &str) {
+pub(super) fn rot(world: &World, key: &str) {
     let mut state = world.state();
     let (bytes, _) = state.objects.get_mut(key).unwrap();
     *bytes = [&bytes[..1], &[bytes[1] ^ 1], &bytes[2..]].concat().into();
@@ -42,6 +44,74 @@ async fn damage_is_found_and_not_inherited() {
         store.delete(&second.backup()).await.unwrap();
         assert_eq!(sweep(&store).await.unwrap().damaged_objects, 0);
         assert_eq!((world.keys("x/").len(), world.keys("d/").len()), (2, 3));
+    }
+}
+
+#[tokio::test]
+async fn a_backup_reads_each_list_that_it_inherits() {
+    for list in 0..3 {
+        let (world, mut volume) = (World::default(), Volume::new(3 << 30));
+        let store = world.store();
+        volume.cut(&[(0, 1), (512, 2), (1024, 3)]).save(&store).await;
+        rot(&world, &world.keys("s/")[list]);
+
+        assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, list as u64 + 2);
+        let listed = store.list_all().await.unwrap();
+        assert_eq!((listed[0].damaged_objects, listed[1].damaged_objects), (1, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_that_is_found_during_a_backup_or_between_its_attempts_is_not_inherited() {
+    let (world, mut volume) = (World::default(), Volume::new(1 << 30));
+    let (store, (slow, gate)) = (world.store(), world.stopping(6));
+    volume.cut(&[(0, 1), (1, 2)]).save(&store).await;
+    let (next, data) = (volume.cut(&[]), world.keys("d/"));
+    let mut first = pin!(next.attempt(&slow, 1));
+    timeout(LONG, &mut first).await.unwrap_err();
+
+    rot(&world, &data[0]);
+    verify(&store, 100).await;
+    gate.close();
+    assert!(matches!(first.await, Err(Error::Unavailable(text)) if text.contains("found damaged")));
+    next.attempt(&store, 2).await.unwrap();
+    next.restore(&store).await.unwrap();
+
+    rot(&world, &data[1]);
+    verify(&store, 100).await;
+    next.attempt(&store, 3).await.unwrap();
+    next.restore(&store).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_object_that_is_back_after_the_listings_is_not_damaged() {
+    let (world, snapshot) = (World::default(), Volume::new(1 << 30).cut(&[(0, 1)]));
+    let store = world.store();
+    snapshot.save(&store).await;
+
+    world.state().missed_reads = 4;
+    snapshot.restore(&store).await.unwrap();
+    world.state().missed_reads = 4;
+    assert_eq!(verify(&store, 100).await.damaged_objects, 0);
+    assert!(world.keys("x/").is_empty());
+}
+
+#[tokio::test]
+async fn nothing_is_swept_while_listings_contradict_each_other() {
+    let (world, mut volume) = (World::default(), Volume::new(1 << 30));
+    let (store, first, second) = (world.store(), volume.cut(&[(0, 1), (1, 2)]), volume.cut(&[(1, 3)]));
+    assert_eq!(verify(&store, 100).await.backups, 0);
+    first.save(&store).await;
+    second.save(&store).await;
+    assert_eq!(verify(&store, 100).await.backups, 2);
+    store.pin(&first.backup(), "clone").await.unwrap();
+    store.delete(&first.backup()).await.unwrap();
+
+    let keys = world.keys("");
+    for folder in ["b/", "p/", ""] {
+        world.state().blank_folder = Some(format!("{FOLDER}{folder}"));
+        assert!(matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("contradict")));
+        assert_eq!(world.keys(""), keys);
     }
 }
 

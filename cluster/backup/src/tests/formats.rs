@@ -31,6 +31,7 @@ fn keys_are_golden() {
         (Key::Object(LIST), "s/00000000000000ab/100000002-1"),
         (Key::Object(MANIFEST), "b/00000000000000ab-100000002-7"),
         (Key::Deleted(WRITER.id), "x/00000000000000ab"),
+        (Key::Archived(WRITER.id), "a/00000000000000ab"),
         (Key::Damaged(LIST), "x/s-00000000000000ab-100000002-1"),
         (Key::Pin(BackupId::new(1), WRITER.user()), "p/0000000000000001-backup-00000000000000ab-100000002"),
     ] {

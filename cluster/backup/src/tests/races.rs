@@ -59,7 +59,7 @@ async fn random_schedule(seed: u64) -> Vec<&'static str> {
                 (snapshots[round.saturating_sub(dice.random_range(0..4))].clone(), dice.random_range(0..9));
             calls.spawn(async move {
                 match kind {
-                    0..3 => excuse(store.delete(&some.backup()).await).map(|()| "deleted"),
+                    0..3 => excuse(store.delete(&some.backup()).await).map(|_| "deleted"),
                     3..7 => (excuse(sweep(&store).await)?.removed_objects > 0).then_some("swept"),
                     7 => lazy_clone(world, store, some, format!("clone-{round}-{step}"))
                         .await
@@ -159,6 +159,19 @@ async fn a_base_is_deleted_and_swept_at_each_step_of_a_backup() {
         async |_, store| remove(store, &base).await,
     )
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_base_is_deleted_without_a_mark_at_each_step_of_a_backup() {
+    let (world, base, next) = two_snapshots().await;
+    world.state().no_room_for = Some("/x/");
+    let delete = async |_: &World, store: &Store| match store.delete(&base.backup()).await {
+        Ok(_) | Err(Error::Full(_)) => drop(excuse(sweep(store).await)),
+        Err(error) => panic!("{error}"),
+    };
+    let back_up = async |_: &World, store: &Store| drop(next.attempt(store, 1).await.unwrap());
+    interleave(&world, &back_up, &delete).await;
+    interleave(&world, &delete, &back_up).await;
 }
 
 #[tokio::test(start_paused = true)]

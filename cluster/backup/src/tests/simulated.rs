@@ -26,17 +26,43 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<String, (Bytes, SystemTime)>,
     pub(super) requests: usize,
     /// The backups to check.
-    watched: BTreeMap<BackupId, Vec<(u64, u8)>>,
+    pub(super) watched: BTreeMap<BackupId, Vec<(u64, u8)>>,
     /// Those that must exist, deleted or not: a pin has succeeded.
     pub(super) pinned: BTreeMap<String, BackupId>,
     /// Listings show nothing.
     pub(super) is_lagging: bool,
+    /// Listings of this folder show nothing, as a proxy's page does.
+    pub(super) blank_folder: Option<String>,
+    /// So many of the next reads of data find nothing.
+    pub(super) missed_reads: usize,
+    /// No put is taken while the objects have more bytes than this.
+    pub(super) quota: Option<usize>,
+    /// Nor one whose key contains this.
+    pub(super) no_room_for: Option<&'static str>,
+    pub(super) is_read_only: bool,
+    /// Objects in other storage classes. Only those in `GLACIER_IR` can be read.
+    pub(super) classes: BTreeMap<String, &'static str>,
+    /// How late the store's clock is.
+    pub(super) clock_lag: Duration,
 }
 
 impl State {
+    pub(super) fn bytes(&self) -> usize {
+        self.objects.values().map(|(bytes, _)| bytes.len()).sum()
+    }
+
+    fn refusal(&self, key: &str, is_put: bool) -> Option<Error> {
+        if self.is_read_only {
+            return Some(Error::ReadOnly("read-only".into()));
+        }
+        let is_full = self.quota.is_some_and(|quota| self.bytes() > quota)
+            || self.no_room_for.is_some_and(|part| key.contains(part));
+        (is_put && is_full).then(|| Error::Full("full".into()))
+    }
+
     fn change(&mut self, key: &str, bytes: Option<Bytes>) {
         let before = match bytes.clone() {
-            Some(bytes) => self.objects.insert(key.into(), (bytes, SystemTime::now())),
+            Some(bytes) => self.objects.insert(key.into(), (bytes, SystemTime::now() - self.clock_lag)),
             None => self.objects.remove(key),
         };
         // Any other new object harms no backup that was whole.
@@ -178,6 +204,9 @@ impl Client {
     }
 
     fn change<'a>(&'a self, key: &'a str, bytes: Option<Bytes>) -> Answer<'a, ()> {
+        if let Some(refusal) = self.world.state().refusal(key, bytes.is_some()) {
+            return Box::pin(async { Err(refusal) });
+        }
         if self.once_in(6) {
             let (world, key, bytes, delay) =
                 (self.world.clone(), key.to_owned(), bytes.clone(), self.roll(20_000));
@@ -210,7 +239,14 @@ impl Backend for Client {
     }
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
+        if self.world.state().classes.get(key).is_some_and(|class| *class != "GLACIER_IR") {
+            return Box::pin(async { Err(Error::Archived("archived".into())) });
+        }
         self.request(move |state| {
+            if state.missed_reads > 0 && key.contains("/d/") {
+                state.missed_reads -= 1;
+                return None;
+            }
             let mut bytes = state.objects.get(key)?.0.to_vec();
             let place = self.roll(bytes.len());
             match self.lies(key).then(|| self.roll(4)) {
@@ -230,13 +266,14 @@ impl Backend for Client {
 
     fn items<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<Item>> {
         let page = move |state: &mut State| -> Vec<Item> {
-            let shown = state.below(folder).filter(|_| !state.is_lagging);
+            let is_blank = state.is_lagging || state.blank_folder.as_deref() == Some(folder);
+            let shown = state.below(folder).filter(|_| !is_blank);
             shown
                 .map(|(key, (bytes, written))| Item {
                     name: key[folder.len()..].into(),
                     length: bytes.len() as u64,
                     written: *written,
-                    class: None,
+                    class: state.classes.get(key).map(|class| (*class).into()),
                 })
                 .collect()
         };

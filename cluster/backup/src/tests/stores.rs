@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
-fn open(path: &Path) -> Store {
+pub(super) fn open(path: &Path) -> Store {
     Store::open(&Location::parse(path.to_str().unwrap(), None, None).unwrap(), None, &Metrics::default())
         .unwrap()
 }
@@ -35,7 +35,7 @@ impl Source for Image {
 async fn a_directory_keeps_a_backup_and_gives_its_space_back() {
     let dir = tempfile::tempdir().unwrap();
     let (store, job) = (open(dir.path()), Volume::new(0).job(1));
-    store.test().await.unwrap();
+    store.probe().await.unwrap();
     let mut data = vec![7u8; 5 << 20];
     rand::fill(&mut data[..2 << 20]);
     let outcome = store.back_up(&job, &Image(data.clone().into()), &Progress::default()).await.unwrap();
@@ -58,9 +58,9 @@ async fn a_directory_keeps_a_backup_and_gives_its_space_back() {
 #[tokio::test(start_paused = true)]
 async fn a_directory_that_is_not_mounted_is_no_empty_store() {
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    assert!(matches!(open(&dir.path().join("missing")).test().await, Err(Error::Refused(_))));
+    assert!(matches!(open(&dir.path().join("missing")).probe().await, Err(Error::Refused(_))));
     let (store, snapshot) = (open(dir.path()), Volume::new(1 << 30).cut(&[(0, 1)]));
-    store.test().await.unwrap();
+    store.probe().await.unwrap();
     snapshot.save(&store).await;
     let reader = store.reader(&snapshot.backup(), &Cache::new(1 << 20)).await.unwrap();
     fs::rename(dir.path().join("spline1"), elsewhere.path().join("spline1")).unwrap();
@@ -79,10 +79,10 @@ async fn a_directory_that_is_not_mounted_is_no_empty_store() {
 #[tokio::test]
 async fn a_store_whose_listings_lag_fails_the_test() {
     let world = World::default();
-    world.store().test().await.unwrap();
+    world.store().probe().await.unwrap();
     world.state().is_lagging = true;
     assert!(
-        matches!(world.store().test().await, Err(Error::Refused(text)) if text.contains("does not list"))
+        matches!(world.store().probe().await, Err(Error::Refused(text)) if text.contains("does not list"))
     );
     assert!(world.state().objects.is_empty());
 }

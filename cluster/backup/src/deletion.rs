@@ -1,0 +1,113 @@
+//! Deletes a backup: by a mark, or by removals alone if the store has no room for one.
+
+use crate::inventory::Inventory;
+use crate::key::Key;
+use crate::shelf::Shelf;
+use crate::store::{PARALLEL, each};
+use crate::sweep::Sweep;
+use crate::{BackupId, BackupRef, Error, Result, Store};
+
+/// Objects that are removed between two tries to write the mark.
+const BATCH: usize = 4 * PARALLEL;
+
+/// What a deletion met.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Deleted {
+    /// The store had no room for a single byte, so a sweep should follow at once.
+    pub was_full: bool,
+}
+
+impl Store {
+    /// Deletes a backup, finished or not. Who has pinned it reads on. A sweep frees the space.
+    ///
+    /// On a store that takes not even an empty object, the call goes on when it is dropped: stopping would leave objects without an owner.
+    ///
+    /// # Errors
+    /// [`Error::Full`] on such a store if the backup is pinned, or if it is not finished and removing its parts has not made room.
+    pub async fn delete(&self, backup: &BackupRef) -> Result<Deleted> {
+        let (shelf, id) = (Shelf::new(self, &backup.family)?, backup.id);
+        match self.mark(&shelf.path(Key::Deleted(id))).await {
+            Ok(was_full) => Ok(Deleted { was_full }),
+            Err(Error::Full(_)) => {
+                let ended_early = |error| Error::Unavailable(format!("a deletion ended early: {error}"));
+                tokio::spawn(delete_unmarked(shelf, id)).await.map_err(ended_early)??;
+                Ok(Deleted { was_full: true })
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+async fn delete_unmarked(shelf: Shelf, id: BackupId) -> Result<()> {
+    let shelf = &shelf;
+    let survey = shelf.survey().await?;
+    if survey.deleted.contains(&id) {
+        return Ok(());
+    }
+
+    let manifests = survey.manifests.get(&id).into_iter().flatten().copied().collect();
+    let named = Inventory::take(shelf, manifests).await?;
+    if let Err(error) = remove_manifests(shelf, id, &named).await {
+        // Whoever has written a pin meanwhile has found room.
+        return if shelf.try_mark(Key::Deleted(id)).await? { Ok(()) } else { Err(error) };
+    }
+
+    // Only `named` still knows what this backup took from others that were deleted in this way.
+    let has_orphans = named.writers().any(|writer| survey.is_unfinished(writer));
+    let mut is_marked = shelf.try_mark(Key::Deleted(id)).await?;
+    if is_marked && !has_orphans {
+        return Ok(());
+    }
+
+    let sweep = Sweep::plan(shelf, &[], Some((id, &named))).await?;
+    for batch in sweep.batches(BATCH) {
+        each(batch, |item| async move { shelf.store.remove(&shelf.path(&item.name)).await }).await?;
+        is_marked = is_marked || shelf.try_mark(Key::Deleted(id)).await?;
+    }
+    match is_marked || !named.manifests.is_empty() {
+        true => Ok(()),
+        // Only the mark keeps an attempt that still runs from finishing the backup.
+        false => shelf.mark(Key::Deleted(id)).await,
+    }
+}
+
+/// The missing manifest stands for the mark. A reader pins and then reads the manifest: either that fails, or the pin is seen here.
+async fn remove_manifests(shelf: &Shelf, id: BackupId, named: &Inventory) -> Result<()> {
+    let mut copies = Vec::new();
+    for key in &named.manifests {
+        let key = shelf.path(key);
+        let copy = match shelf.store.get(&key).await {
+            // Nobody can open it.
+            Err(Error::Archived(_)) => None,
+            other => other?,
+        };
+        copies.push((key, copy));
+    }
+    check_unpinned(shelf, id).await?;
+
+    let remove = async {
+        // The latest goes last, so that no earlier one is read in its place.
+        for (key, _) in &copies {
+            shelf.store.remove(key).await?;
+        }
+        check_unpinned(shelf, id).await
+    };
+    let result = remove.await;
+    if result.is_err() {
+        for (key, copy) in copies.iter().rev() {
+            if let Some(copy) = copy {
+                shelf.store.put(key, copy).await?;
+            }
+        }
+    }
+    result
+}
+
+async fn check_unpinned(shelf: &Shelf, id: BackupId) -> Result<()> {
+    let survey = shelf.survey().await?;
+    let Some(user) = survey.users(id).next() else { return Ok(()) };
+    Err(Error::Full(format!(
+        "the store is full and the backup is in use, delete another one first: store={} backup={id} pin={user:?}",
+        shelf.store.name
+    )))
+}
