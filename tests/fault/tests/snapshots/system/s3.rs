@@ -5,7 +5,7 @@ mod server;
 
 use crate::stage;
 use anyhow::{Context, ensure};
-use proxy::Proxy;
+use proxy::{Fault, Proxy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
@@ -69,7 +69,7 @@ impl Site {
 
     fn add_store(&self, name: &str) -> anyhow::Result<Value> {
         self.spline(&format!(
-            "backup store add {name} s3://{BUCKET}/{name} --endpoint http://{}",
+            "backup store add {name} s3://{BUCKET}/env=prod/{name} --endpoint http://{}",
             self.proxy.address
         ))
     }
@@ -139,6 +139,32 @@ impl Site {
         Ok(())
     }
 
+    /// Faults that outlast a few repetitions neither hide backups nor damage them, and refusals name their cause.
+    fn meet_lasting_faults(&self, id: &str) -> anyhow::Result<()> {
+        let (list, verify) = (|| self.spline("backup ls"), || self.spline(&format!("backup verify {id}")));
+        let listed = list()?;
+        for fault in [Fault::Page, Fault::Unfinished] {
+            assert_eq!(self.proxy.during(fault, "?", 4, list)?, listed, "{fault:?}");
+        }
+        for fault in [Fault::Away, Fault::Page] {
+            self.proxy.during(fault, "/s/", 4, verify)?;
+        }
+
+        let remove = || self.spline(&format!("backup rm {id} --yes"));
+        for (refusal, words) in [
+            (self.proxy.during(Fault::Archived, "/b/", usize::MAX, verify), "archive"),
+            (self.proxy.during(Fault::Denied, "", usize::MAX, remove), "denies writes"),
+            (
+                self.proxy.during(Fault::Full, "", usize::MAX, || self.spline("backup create vm1 --to s3a")),
+                "is full",
+            ),
+        ] {
+            let refusal = format!("{:#}", refusal.expect_err(words));
+            ensure!(refusal.contains(words), "{refusal}");
+        }
+        Ok(())
+    }
+
     fn delete_all(&mut self) -> anyhow::Result<()> {
         while let Some((id, _)) = self.backups.pop_first() {
             self.spline(&format!("backup rm {id} --yes"))?;
@@ -174,6 +200,7 @@ fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow
     }
     site.spline("backup verify")?;
     assert_eq!(site.proxy.end_faults()?, [], "faults that never happened");
+    site.meet_lasting_faults(&base)?;
     let refusal = format!("{:#}", site.add_store("mistyped").expect_err("the secret is wrong"));
     ensure!(refusal.contains("check the keys"), "{refusal}");
     site.delete_all()

@@ -27,17 +27,33 @@ pub(super) enum Fault {
     AlteredRequest,
     /// 200 to a put that the server never gets.
     Dropped,
-    /// 404 for an object that may exist.
+    /// `NoSuchKey` for an object that may exist.
     Hidden,
+    /// The 404 of a proxy whose server is away.
+    Away,
+    /// A web page with status 200.
+    Page,
+    /// A listing that is truncated, and has no token for the rest.
+    Unfinished,
+    /// The bucket's quota is used up.
+    Full,
+    /// The keys may only read.
+    Denied,
+    /// The object is in an archive class.
+    Archived,
 }
 
 impl Fault {
-    const ALL: [Self; 9] = [
+    /// Those that a worker must get over by itself.
+    const ALL: [Self; 12] = [
         Self::AlteredRequest,
         Self::AlteredAnswer,
         Self::Dropped,
         Self::Repeated,
         Self::Hidden,
+        Self::Unfinished,
+        Self::Away,
+        Self::Page,
         Self::CutAnswer,
         Self::Busy,
         Self::Failed,
@@ -46,10 +62,14 @@ impl Fault {
 
     fn fits(self, line: &str) -> bool {
         match self {
-            Self::Busy | Self::Failed | Self::Delayed | Self::CutAnswer => true,
+            Self::Busy | Self::Failed | Self::Delayed | Self::CutAnswer | Self::Away | Self::Page => true,
+            Self::Unfinished => line.contains('?'),
+            Self::Denied => line.starts_with("PUT") || line.starts_with("DELETE"),
             Self::AlteredRequest => line.starts_with("PUT") && line.contains("/d/"),
-            Self::Dropped => line.starts_with("PUT"),
-            Self::AlteredAnswer | Self::Hidden => line.starts_with("GET") && !line.contains('?'),
+            Self::Dropped | Self::Full => line.starts_with("PUT"),
+            Self::AlteredAnswer | Self::Hidden | Self::Archived => {
+                line.starts_with("GET") && !line.contains('?')
+            }
             // The pin of a restore would come back, and wait for an operator.
             Self::Repeated => {
                 line.starts_with("DELETE")
@@ -57,6 +77,31 @@ impl Fault {
             }
         }
     }
+
+    /// The answer, if the server hears nothing.
+    fn answer(self) -> Option<Vec<u8>> {
+        let error = |status, code| made_up(status, &format!("<Error><Code>{code}</Code></Error>"));
+        Some(match self {
+            Self::Busy => made_up("503 Slow Down", ""),
+            Self::Dropped => made_up("200 OK", ""),
+            Self::Hidden => error("404 Not Found", "NoSuchKey"),
+            Self::Away => made_up("404 Not Found", "404 page not found"),
+            Self::Page => made_up("200 OK", "<html><body>Back soon</body></html>"),
+            Self::Unfinished => {
+                made_up("200 OK", "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>")
+            }
+            Self::Full => error("403 Forbidden", "QuotaExceeded"),
+            Self::Denied => error("403 Forbidden", "AccessDenied"),
+            Self::Archived => error("403 Forbidden", "InvalidObjectState"),
+            _ => return None,
+        })
+    }
+}
+
+fn made_up(status: &str, body: &str) -> Vec<u8> {
+    let length = body.len();
+    format!("HTTP/1.1 {status}\r\nETag: \"0\"\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}")
+        .into_bytes()
 }
 
 #[derive(Default)]
@@ -66,6 +111,8 @@ struct State {
     /// Requests whose last try met a fault. The next one meets none, so nothing may fail.
     spared: BTreeSet<String>,
     late: Vec<Vec<u8>>,
+    /// A fault for all requests that it fits and that have this in their first line, and how often it is still to happen.
+    lasting: Option<(Fault, &'static str, usize)>,
     /// Puts with this in their first line wait until their sender in `held` is dropped.
     hold: Option<&'static str>,
     held: Vec<Sender<()>>,
@@ -77,6 +124,14 @@ struct State {
 impl State {
     /// The rarest fault that fits: at once if it never happened, else for every other request. And the repetition that is due.
     fn draw(&mut self, line: &str) -> (Option<Fault>, Option<Vec<u8>>) {
+        if let Some((fault, pattern, times @ 1..)) = &mut self.lasting
+            && fault.fits(line)
+            && line.contains(*pattern)
+        {
+            *times -= 1;
+            return (Some(*fault), None);
+        }
+
         let Some(dice) = &mut self.dice else { return (None, None) };
         let late = self.late.pop_if(|_| dice.random_ratio(1, 20));
         let fitting = Fault::ALL.into_iter().filter(|fault| fault.fits(line));
@@ -129,6 +184,21 @@ impl Proxy {
         Ok(Fault::ALL.into_iter().filter(|fault| !self.way.state().counts.contains_key(fault)).collect())
     }
 
+    /// Runs `work` while the next requests with `pattern` in their first line meet a fault, so many `times` at most.
+    pub(super) fn during<T>(
+        &self,
+        fault: Fault,
+        pattern: &'static str,
+        times: usize,
+        work: impl FnOnce() -> T,
+    ) -> T {
+        self.way.state().lasting = Some((fault, pattern, times));
+        let result = work();
+        let left = self.way.state().lasting.take();
+        assert_ne!(left, Some((fault, pattern, times)), "the fault never happened");
+        result
+    }
+
     /// Keeps the next put back that has `pattern` in its first line.
     pub(super) fn hold(&self, pattern: &'static str) {
         self.way.state().hold = Some(pattern);
@@ -167,10 +237,6 @@ impl Way {
         }
         let (fault, late) = self.state().draw(&line);
         late.iter().try_for_each(|request| self.forward(request).map(drop))?;
-        let made_up = |status| {
-            format!("HTTP/1.1 {status}\r\nETag: \"0\"\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-                .into_bytes()
-        };
         // Another bit each way, or the answer would undo what happened to the request.
         let alter = |bytes: &mut [u8], bit: u8| bytes.last_mut().into_iter().for_each(|last| *last ^= bit);
         match fault {
@@ -179,14 +245,9 @@ impl Way {
             Some(Fault::AlteredRequest) => alter(&mut request, 1),
             _ => (),
         }
-        let mut answer = match fault {
-            Some(Fault::Busy) => made_up("503 Slow Down"),
-            Some(Fault::Dropped) => made_up("200 OK"),
-            Some(Fault::Hidden) => made_up("404 Not Found"),
-            _ => self.forward(&request)?,
-        };
+        let mut answer = fault.and_then(Fault::answer).map_or_else(|| self.forward(&request), Ok)?;
         match fault {
-            Some(Fault::Failed) => answer = made_up("500 Internal Server Error"),
+            Some(Fault::Failed) => answer = made_up("500 Internal Server Error", ""),
             Some(Fault::CutAnswer) => answer.truncate(answer.len() * 9 / 10),
             Some(Fault::AlteredAnswer) => alter(&mut answer, 2),
             _ => (),
