@@ -267,6 +267,9 @@ impl<N: Network> Session<N> {
             // Boxed: its state is large, and would be moved with the requests of all other volumes.
             return Box::pin(self.execute_layered(span, payload)).await;
         }
+        if !self.layers.is_empty() {
+            return Box::pin(self.execute_beside_layers(span, payload)).await;
+        }
         let body = self
             .call(span, Aim::Session { layered: false }, payload, self.give_up_at(Instant::now()))
             .await?;
