@@ -42,12 +42,12 @@ async fn find(shared: &Shared, asked: pb::StoreQuestion, answer: &mut pb::StoreA
     let place = translate::place(asked.store);
     let store = shared.stores.open(&place)?;
     match asked.question.ok_or_else(Failed::unknown)? {
-        Question::Test(_) => store.test().await?,
+        Question::Test(_) => drop(store.probe().await?),
         Question::List(filter) => {
             let found = list(&store, filter).await?;
             answer.backups = found.into_iter().map(|listed| translate::listed(&place.name, listed)).collect();
         }
-        Question::Delete(backup) => store.delete(&translate::backup(Some(backup))?).await?,
+        Question::Delete(backup) => store.delete(&translate::backup(Some(backup))?).await.map(drop)?,
         Question::Pin(pin) => {
             let info = store.pin(&translate::backup(pin.backup)?, &pin.user).await?;
             answer.segments = info.segments.iter().map(|index| index.get()).collect();
