@@ -1,7 +1,7 @@
 //! `[[limit]]`: the limits of a local file or an RBD image, which have no entry in the metadata server.
 
 use serde::{Deserialize, Serialize};
-use spline_process::config::{duration, size};
+use spline_process::config::{duration, rate};
 use spline_types::{ByteSize, LimitChange, VolumeLimits, VolumeName};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub struct Limit {
     /// Requests per second; 0: no limit.
     pub iops: u32,
     /// Data per second; 0: no limit.
-    #[serde(with = "size")]
+    #[serde(with = "rate")]
     pub bandwidth: ByteSize,
     /// Time on which a volume that was idle may catch up.
     #[serde(with = "duration")]
