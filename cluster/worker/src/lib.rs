@@ -59,8 +59,13 @@ impl Worker {
 
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
-        let socket = TcpListener::bind(config.listen).await;
-        let socket = socket.with_context(|| format!("can not listen: listen={}", config.listen))?;
+        let has_joined = spline_trust::current().credentials().is_some();
+        let listen = match config.listen {
+            Some(listen) => listen,
+            None => listener::usual_address(has_joined, &config.mds, config.advertise).await,
+        };
+        let socket = TcpListener::bind(listen).await;
+        let socket = socket.with_context(|| format!("can not listen: listen={listen}"))?;
         let address = socket.local_addr()?;
         let client =
             ClusterClient::new(ClientConfig { mds: config.mds, ..ClientConfig::default() }, registry);

@@ -21,7 +21,7 @@ struct Flags {
     /// Metadata server; may be given several times
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = address::server)]
     mds: Vec<String>,
-    /// Serve reads of backups here
+    /// Serve reads of backups here; by default port 6720 of this host's address in the cluster
     #[arg(long, value_name = "ADDRESS", value_parser = address::listen)]
     listen: Option<SocketAddr>,
     /// Tell others this address instead
@@ -46,7 +46,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         if !flags.mds.is_empty() {
             config.mds.clone_from(&flags.mds);
         }
-        config.listen = flags.listen.unwrap_or(config.listen);
+        config.listen = flags.listen.or(config.listen);
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.task_rate = flags.task_rate.unwrap_or(config.task_rate);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);
