@@ -122,6 +122,15 @@ impl Routes {
         self.write().doubt(copyset, id);
     }
 
+    /// Returns the addresses of a copyset's members, for people.
+    pub(crate) fn addresses(&self, copyset: CopysetId) -> String {
+        let table = self.read();
+        let members = table.copysets.get(&copyset).into_iter().flat_map(|route| &route.members);
+        let known: Vec<_> =
+            members.filter_map(|id| table.addresses.get(id)).map(ToString::to_string).collect();
+        if known.is_empty() { "none".to_owned() } else { known.join(",") }
+    }
+
     /// Returns the presumed leaders of at most `limit` copysets.
     pub(crate) fn leaders(&self, limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
         let table = self.read();
