@@ -194,6 +194,8 @@ pub struct Chunkserver {
     pub address: String,
     /// Its failure domain.
     pub zone: String,
+    /// The name of its host, or the IP address if the host has not joined; empty if it is not known.
+    pub host: String,
     /// `up`, `down` or `gone`.
     pub state: String,
     /// Milliseconds since it last reported.
@@ -640,6 +642,7 @@ fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
         id: pb.id,
         address: pb.address,
         zone: pb.zone,
+        host: pb.host,
         state: pb.state,
         last_heartbeat_ms: pb.last_heartbeat_ms,
         capacity_bytes: pb.capacity_bytes,

@@ -6,6 +6,7 @@ use crate::args::value;
 use crate::mds::MdsClient;
 use crate::mds::disks::{Disk, Disks, Wish};
 use crate::output::{Output, table};
+use crate::shell::quoted;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use spline_types::ByteSize;
@@ -21,7 +22,7 @@ const KNOWN_LIMIT_S: u32 = 30;
 /// The chunkservers that a command is about.
 #[derive(Args, Debug)]
 pub struct Which {
-    /// A chunkserver's id, a host, or zone=NAME, as `cluster status` shows them
+    /// A chunkserver's id, a host's name or IP address, or zone=NAME, as `cluster status` shows them
     what: String,
 }
 
@@ -30,7 +31,7 @@ pub struct Which {
 pub enum Command {
     /// Move all replicas off chunkservers, while guests go on. Run it again to see what is left
     #[command(
-        after_help = "Examples:\n  spline cluster drain 4\n  spline cluster drain 10.0.0.4 --wait 2h\n  spline cluster drain zone=z2"
+        after_help = "Examples:\n  spline cluster drain 4\n  spline cluster drain host4 --wait 2h\n  spline cluster drain zone=z2"
     )]
     Drain {
         /// The chunkservers.
@@ -55,7 +56,7 @@ pub enum Command {
         lost: bool,
     },
     /// Prepare chunkservers for a restart. Succeeds when they lead nothing and every copyset has a majority without them
-    #[command(after_help = "Example:\n  spline cluster maintain 10.0.0.4 --for 30m && ssh 10.0.0.4 reboot")]
+    #[command(after_help = "Example:\n  spline cluster maintain host4 --for 30m && ssh host4 reboot")]
     Maintain {
         /// The chunkservers.
         #[command(flatten)]
@@ -98,7 +99,7 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
                 disks = drained(&client, &which.what, seconds, output).await?;
             }
             let verdict = match left(&disks) {
-                None => format!("drained; to remove for good: spline cluster rm {}", which.what),
+                None => format!("drained; to remove for good: spline cluster rm {}", quoted(&which.what)),
                 Some(left) => format!("draining: {left}"),
             };
             (disks, verdict)
@@ -117,7 +118,7 @@ pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Re
         }
         Command::Maintain { which: Which { what }, seconds, wait } => (
             maintain(&client, &what, seconds, wait).await?,
-            format!("safe to stop; afterwards: spline cluster keep {what}"),
+            format!("safe to stop; afterwards: spline cluster keep {}", quoted(&what)),
         ),
         Command::Balance { leaders: _, wait } => {
             // A refusal of the first call is final.
@@ -191,8 +192,9 @@ async fn maintain(client: &MdsClient, what: &str, seconds: u32, wait: u32) -> an
         ensure!(
             disks.dependent == 0 || !lasts(&disks),
             "{} copysets are still led there, or have no majority elsewhere that is up and caught up; see spline cluster status, then \
-             try again, or end the maintenance with spline cluster keep {what}",
-            disks.dependent
+             try again, or end the maintenance with spline cluster keep {}",
+            disks.dependent,
+            quoted(what)
         );
         Ok(disks)
     });
@@ -229,6 +231,7 @@ fn human(disks: &Disks, verdict: &str) -> String {
             disk.id.to_string(),
             state,
             disk.zone.clone(),
+            disk.host.clone(),
             disk.address.clone(),
             data,
             disk.replicas.to_string(),
@@ -236,8 +239,8 @@ fn human(disks: &Disks, verdict: &str) -> String {
         ]
     };
     let table = table(
-        &["id", "state", "zone", "address", "data", "replicas", "leads"],
-        &[0, 4, 5, 6],
+        &["id", "state", "zone", "host", "address", "data", "replicas", "leads"],
+        &[0, 5, 6, 7],
         disks.chunkservers.iter().map(row),
     );
     let obstacles: String = disks.obstacles.iter().map(|obstacle| format!("! {obstacle}\n")).collect();

@@ -108,13 +108,17 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
     }
     text.push('\n');
     text += &table(
-        &["id", "state", "zone", "address", "used", "capacity", "replicas", "leads", "heard", "build"],
-        &[0, 4, 5, 6, 7, 8],
+        &[
+            "id", "state", "zone", "host", "address", "used", "capacity", "replicas", "leads", "heard",
+            "build",
+        ],
+        &[0, 5, 6, 7, 8, 9],
         status.chunkservers.iter().map(|server| {
             vec![
                 server.id.to_string(),
                 state(server),
                 server.zone.clone(),
+                server.host.clone(),
                 server.address.clone(),
                 used(server),
                 ByteSize(server.capacity_bytes).to_string(),

@@ -50,6 +50,8 @@ pub struct Disk {
     pub address: String,
     /// Its failure zone.
     pub zone: String,
+    /// The name of its host, or the IP address if the host has not joined; empty if it is not known.
+    pub host: String,
     /// `up`, `down` or `gone`.
     pub state: String,
     /// Its replicas are moved away.
@@ -104,9 +106,19 @@ impl MdsClient {
 
 fn disks(reply: pb::DisksReply) -> Disks {
     let disk = |disk| {
-        let pb::DiskState { id, address, zone, state, draining, maintenance_left_ms, replicas, bytes, leads } =
-            disk;
-        Disk { id, address, zone, state, draining, maintenance_left_ms, replicas, bytes, leads }
+        let pb::DiskState {
+            id,
+            address,
+            zone,
+            host,
+            state,
+            draining,
+            maintenance_left_ms,
+            replicas,
+            bytes,
+            leads,
+        } = disk;
+        Disk { id, address, zone, host, state, draining, maintenance_left_ms, replicas, bytes, leads }
     };
     Disks {
         chunkservers: reply.disks.into_iter().map(disk).collect(),

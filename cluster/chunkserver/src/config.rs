@@ -40,7 +40,7 @@ pub struct Config {
     /// The `address:port` that others use to connect; empty: the address in `listen`.
     pub advertise: String,
     /// Failure domain. Replicas of a copyset are in different zones. Empty: the zone with which the chunkserver
-    /// registered, or `default` for a new one.
+    /// registered; for a new one that of the host's other disks, else the host's name.
     pub zone: String,
     /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
     #[serde(deserialize_with = "address::servers")]

@@ -27,7 +27,9 @@ use crate::state::record::Copyset;
 use crate::topology::{Heartbeat, ReplicaReport, Topology};
 use crate::volume::no_such_volume;
 use orders::{Digests, Orders};
-use registration::{Caller, Registration, admit, check_address, check_text, is_free};
+use registration::{
+    Caller, DEFAULT_ZONE, Registration, admit, check_address, check_text, is_free, kept_zone,
+};
 use scrub::{RATE_MIN, Report, Scrubs, Stage};
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId, VolumeName};
 use std::collections::BTreeMap;
@@ -74,7 +76,8 @@ impl Cluster {
         Self { context, forming, plans, watch, scrubs }
     }
 
-    /// Registers a store and returns its id. The same store always gets the same id.
+    /// Registers a store and returns its id. The same store always gets the same id. The caller calls [`Self::form_copysets`] once the host of
+    /// that id is recorded.
     ///
     /// # Errors
     /// See [`admit`]; and `Precondition` if its election time differs from the cluster's.
@@ -90,7 +93,7 @@ impl Cluster {
                 self.context.topology().turned_away(&asked.address, text, Instant::now());
             }
         })?;
-        let Registration { store_uuid, address, election_max_ms, replaces, .. } = asked;
+        let Registration { store_uuid, address, election_max_ms, replaces, newest_level, .. } = asked;
         let command = Command::RegisterChunkserver {
             store_uuid,
             address: address.clone(),
@@ -108,9 +111,8 @@ impl Cluster {
             }
         };
         tracing::info!(%id, address, zone, "chunkserver registered");
-        self.context.topology().seen(id, Instant::now());
+        self.context.topology().registered(id, newest_level, Instant::now());
         self.context.has_reported();
-        self.form_copysets().await;
         Ok(id)
     }
 
@@ -137,7 +139,7 @@ impl Cluster {
                     chunkserver: id,
                     store_uuid: store_uuid.clone(),
                     address: address.clone(),
-                    zone: if zone.is_empty() { "default" } else { zone }.to_owned(),
+                    zone: if zone.is_empty() { DEFAULT_ZONE } else { zone }.to_owned(),
                     now_ms: unix_ms(),
                 };
                 self.context.ledger.propose(command).await?;
@@ -164,7 +166,8 @@ impl Cluster {
             self.context.ledger.propose(moved).await?;
             tracing::info!(%id, address, "chunkserver moved");
         }
-        let zone = if zone.is_empty() { &known.zone } else { zone };
+        let kept = self.context.ledger.peek(|state| kept_zone(state, &known));
+        let zone = if zone.is_empty() { &kept } else { zone };
         if zone != known.zone || known.gone {
             check_text("zone", zone)?;
             // The same values as at its registration, except for the zone.
@@ -316,7 +319,7 @@ impl Cluster {
     }
 
     /// Creates the copysets once enough chunkservers are up.
-    async fn form_copysets(&self) {
+    pub async fn form_copysets(&self) {
         if self.context.ledger.peek(MetaState::copyset_count) > 0 {
             return;
         }
@@ -338,6 +341,11 @@ impl Cluster {
         let Some(plan) = plan_copysets(&sites, shape, &mut rand::rng()) else { return };
         let copysets: Vec<Members> = plan.into_iter().map(Members).collect();
         let count = copysets.len();
+
+        // First, so that whoever sees copysets finds the level too.
+        if let Err(refusal) = self.reach_initial_level().await {
+            return tracing::warn!(%refusal, "could not raise the level of the new cluster");
+        }
         match self.context.ledger.propose(Command::CreateCopysets { copysets }).await {
             Ok(_) => tracing::info!(count, chunkservers = sites.len(), "copysets created"),
             Err(refusal) if refusal.kind == RefusalKind::Conflict => {}

@@ -9,6 +9,7 @@ pub use settings::Settings;
 
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration};
+use spline_types::Level;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -48,7 +49,7 @@ pub struct Config {
     pub local_tls: bool,
     /// Number of copysets. They are created once, when enough chunkservers have registered.
     pub copysets: u32,
-    /// Replicas of each copyset, each in a zone of its own.
+    /// Replicas of each copyset, each in a zone and on a host of its own.
     pub replicas: u32,
     /// Most other chunkservers with which one chunkserver shares copysets. With more, rebuilding is faster, but more combinations of failed
     /// chunkservers lose data.
@@ -56,6 +57,8 @@ pub struct Config {
     /// How many chunkservers must register before the copysets are created; 0 means `replicas`. Set it to the size of the cluster, so that
     /// all chunkservers get copysets, not only the first ones.
     pub initial_chunkservers: u32,
+    /// The level that a new cluster gets with its first copysets, if its processes know it. A lower one lets older builds join later.
+    pub initial_level: u32,
     /// If a gateway does not renew its session for this long, another gateway may take the volume.
     #[serde(with = "duration")]
     pub lease: Duration,
@@ -89,6 +92,7 @@ impl Default for Config {
             replicas: 3,
             scatter_width: 12,
             initial_chunkservers: 0,
+            initial_level: Level::newest().get(),
             lease: Duration::from_secs(10),
             heartbeat: Duration::from_secs(1),
             down_after: Duration::from_secs(5),
@@ -114,6 +118,7 @@ impl Config {
         within("scatter_width", self.scatter_width, self.replicas.saturating_sub(1).max(1), 10_000)?;
         within("operators_max", self.operators_max, 1, 1000)?;
         within("initial_chunkservers", self.initial_chunkservers, 0, CHUNKSERVERS_MAX)?;
+        within("initial_level", self.initial_level, 0, Level::newest().get())?;
         let lowest = Duration::from_millis(100);
         for (name, value) in [("lease", self.lease), ("heartbeat", self.heartbeat)] {
             if value < lowest {
@@ -167,7 +172,7 @@ mod tests {
     fn a_printed_config_names_every_key() {
         let printed = serde_json::to_value(Config::default()).expect("serialises");
         assert_eq!(printed["metrics_listen"], "", "no address, in the written form");
-        assert_eq!(printed.as_object().map(serde_json::Map::len), Some(17));
+        assert_eq!(printed.as_object().map(serde_json::Map::len), Some(18));
         assert!(
             !printed.to_string().contains("null"),
             "TOML has no null and leaves such a key out: {printed}"
@@ -186,6 +191,7 @@ mod tests {
         refuse(|c| c.replicas = 9, "replicas");
         refuse(|c| c.scatter_width = 1, "scatter_width");
         refuse(|c| c.initial_chunkservers = 10_001, "initial_chunkservers");
+        refuse(|c| c.initial_level = 99, "initial_level");
         refuse(|c| c.lease = Duration::ZERO, "lease");
         refuse(|c| c.lease = Duration::from_hours(25), "lease");
         refuse(|c| c.heartbeat = Duration::MAX, "heartbeat");

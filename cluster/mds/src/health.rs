@@ -123,7 +123,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 41] = [
+    pub const KINDS: [&'static str; 43] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -136,6 +136,7 @@ impl Warning {
         "damaged",
         "differing",
         "one_zone",
+        "one_host",
         "old_copy",
         "recovering",
         "other_cluster",
@@ -151,6 +152,7 @@ impl Warning {
         "unknown_servers",
         "builds",
         "no_worker",
+        "worker_address",
         "backup_unserved",
         "task_failed",
         "schedule_failed",
@@ -232,8 +234,9 @@ pub fn is_unspecified(address: &str) -> bool {
 pub fn sites(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Site> {
     state
         .chunkservers()
-        .filter(|server| !server.gone && server.address.is_some() && topology.is_up(server.id, now))
-        .map(|server| Site { id: server.id, zone: server.zone.clone() })
+        .zip(state.hosts_by_chunkserver().into_values())
+        .filter(|(server, _)| !server.gone && server.address.is_some() && topology.is_up(server.id, now))
+        .map(|(server, host)| Site { id: server.id, zone: server.zone.clone(), host: host.to_owned() })
         .collect()
 }
 

@@ -15,6 +15,13 @@ pub struct Site {
     pub id: ChunkserverId,
     /// Its failure zone. The replicas of a copyset are in different zones.
     pub zone: String,
+    /// Its host. The replicas of a copyset are on different hosts, if there are enough. That comes before the zones.
+    pub host: String,
+}
+
+/// Whether there are as many different hosts as replicas. An empty name stands for an unknown host.
+pub fn has_enough<'a>(hosts: impl Iterator<Item = &'a str>, replicas: usize) -> bool {
+    hosts.filter(|host| !host.is_empty()).collect::<BTreeSet<_>>().len() >= replicas
 }
 
 /// The requested copysets.
@@ -29,8 +36,8 @@ pub struct Shape {
     pub scatter_width: usize,
 }
 
-/// Chooses the members of all copysets: in different zones, evenly distributed, and with limited scatter width. The first members are
-/// evenly distributed too, because they bootstrap their groups and lead them at first.
+/// Chooses the members of all copysets: in different zones and on different hosts, evenly distributed, and with limited scatter width. The
+/// first members are evenly distributed too, because they bootstrap their groups and lead them at first.
 ///
 /// Returns `None` if there are fewer zones than replicas.
 pub fn plan_copysets(sites: &[Site], shape: Shape, random: &mut impl Rng) -> Option<Vec<Vec<ChunkserverId>>> {
@@ -70,6 +77,8 @@ const REPLICA_LOAD: usize = 1 << 16;
 struct Plan<'a> {
     sites: &'a [Site],
     shape: Shape,
+    /// There is a host for each replica.
+    by_host: bool,
     /// Decides between equally loaded chunkservers. Drawn again for each copyset.
     tie: Vec<u32>,
     weights: &'a [usize],
@@ -87,6 +96,7 @@ impl<'a> Plan<'a> {
         Self {
             sites,
             shape,
+            by_host: has_enough(sites.iter().map(|site| site.host.as_str()), shape.replicas),
             tie: (0..count).map(|_| random.random()).collect(),
             weights,
             groups: BTreeSet::new(),
@@ -117,25 +127,36 @@ impl<'a> Plan<'a> {
         for at in &members {
             self.partners[*at].extend(members.iter().filter(|other| *other != at));
         }
-        let zones: BTreeSet<&str> = members.iter().map(|at| self.sites[*at].zone.as_str()).collect();
-        if members.len() == self.shape.replicas && zones.len() == members.len() {
+        let is_apart = |at: usize| {
+            !self.shares_zone(members[at], &members[..at]) && !self.shares_host(members[at], &members[..at])
+        };
+        if members.len() == self.shape.replicas && (1..members.len()).all(is_apart) {
             members.sort_unstable();
             self.groups.insert(members);
         }
     }
 
-    /// Completes a group around `first`: repeatedly adds the least loaded chunkserver of an unused zone. With `bounded`, respects the
-    /// scatter width.
+    fn shares_zone(&self, at: usize, others: &[usize]) -> bool {
+        others.iter().any(|other| self.sites[*other].zone == self.sites[at].zone)
+    }
+
+    fn shares_host(&self, at: usize, others: &[usize]) -> bool {
+        self.by_host && others.iter().any(|other| self.sites[*other].host == self.sites[at].host)
+    }
+
+    /// Completes a group around `first`: repeatedly adds the least loaded chunkserver of an unused host and zone. With `bounded`, respects
+    /// the scatter width. Without it, takes a used zone if the unused hosts have no other.
     fn complete(&self, first: usize, bounded: bool) -> Option<Vec<usize>> {
         let mut members = vec![first];
         while members.len() < self.shape.replicas {
             let fits = |at: &usize| {
-                members.iter().all(|member| {
-                    self.sites[*member].zone != self.sites[*at].zone
-                        && (!bounded || self.may_pair(*member, *at))
-                })
+                !self.shares_host(*at, &members)
+                    && (!self.shares_zone(*at, &members) || (self.by_host && !bounded))
+                    && (!bounded || members.iter().all(|member| self.may_pair(*member, *at)))
             };
-            let next = (0..self.sites.len()).filter(fits).min_by_key(|at| (self.load[*at], self.tie[*at]))?;
+            let rank =
+                |at: &usize| (!bounded && self.shares_zone(*at, &members), self.load[*at], self.tie[*at]);
+            let next = (0..self.sites.len()).filter(fits).min_by_key(rank)?;
             members.push(next);
         }
         // A new chunkserver adds up to `replicas - 1` partners at once, so count them together.

@@ -3,14 +3,16 @@
 //! Called by [`crate::cluster`] on each tick. They keep no state: operators in progress are part of the view, so a new leader continues
 //! where the old one stopped. Must never know: the log, the network, clocks.
 //!
-//! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica` corrects the number and the zones of
+//! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica` corrects the number, hosts and zones of
 //! members, `create` adds copysets, `balance` evens out disks, [`leaders`] spreads leadership. They read the [`view`], and order through
-//! `round`, which has the throttles and the safety rules. `load` counts what each chunkserver holds. [`obstacle`] tells why a change has no
-//! place, [`leave`] whether chunkservers can be spared. [`memory`] adds to the view what a leader remembers of earlier rounds.
+//! `round`, which has the throttles and the safety rules. `load` counts what each chunkserver holds, `domains` keeps replicas apart.
+//! [`obstacle`] tells why a change has no place, [`leave`] whether chunkservers can be spared. [`memory`] adds to the view what a leader
+//! remembers of earlier rounds.
 
 mod balance;
 mod cancel;
 mod create;
+mod domains;
 pub mod leaders;
 pub mod leave;
 mod load;

@@ -36,6 +36,8 @@ pub struct Liveness {
     pub up_since: Instant,
     /// Its last report; `None` if it only registered.
     pub report: Option<Heartbeat>,
+    /// The newest level that its build knows.
+    newest_level: Level,
 }
 
 /// Whether a chunkserver is available.
@@ -109,11 +111,21 @@ impl Topology {
         }
     }
 
-    /// A chunkserver has called without a report, because it registered.
+    /// A chunkserver has registered, with a build that knows this level.
+    pub fn registered(&mut self, id: ChunkserverId, newest_level: Level, now: Instant) {
+        self.seen(id, now);
+        self.servers.entry(id).and_modify(|server| server.newest_level = newest_level);
+    }
+
+    /// A chunkserver has called.
     pub fn seen(&mut self, id: ChunkserverId, now: Instant) {
         let down_after = self.down_after;
-        let server =
-            self.servers.entry(id).or_insert(Liveness { last_seen: now, up_since: now, report: None });
+        let server = self.servers.entry(id).or_insert(Liveness {
+            last_seen: now,
+            up_since: now,
+            report: None,
+            newest_level: Level::FIRST,
+        });
         if now.saturating_duration_since(server.last_seen) >= down_after {
             server.up_since = now;
         }
@@ -131,6 +143,7 @@ impl Topology {
         self.report_lost(id, std::mem::take(&mut heartbeat.lost_peers), now);
         self.seen(id, now);
         if let Some(server) = self.servers.get_mut(&id) {
+            server.newest_level = heartbeat.newest_level;
             server.report = Some(heartbeat);
         }
     }
@@ -156,9 +169,9 @@ impl Topology {
         self.servers.get(&id)?.report.as_ref()
     }
 
-    /// The newest level that a chunkserver's build knows; the first if it has not reported.
+    /// The newest level that a chunkserver's build knows; the first if it has not called.
     pub fn newest_level(&self, id: ChunkserverId) -> Level {
-        self.last_report(id).map_or(Level::FIRST, |report| report.newest_level)
+        self.servers.get(&id).map_or(Level::FIRST, |server| server.newest_level)
     }
 
     /// Records the changes for which the schedulers find no place, each with the rule that forbids it.
@@ -313,6 +326,15 @@ impl Topology {
         let by_leader =
             self.leader(copyset, now).is_some_and(|leader| self.misses(leader.chunkserver, id, now));
         by_leader || members.iter().filter(|from| self.misses(**from, id, now)).count() > members.len() / 2
+    }
+
+    /// Whether most of `members` say that they can not reach a chunkserver which has reported here since. This shows seconds before
+    /// [`Self::is_out_of_reach`], but also for a moment after a restart. That is enough to let another member lead, which does no harm.
+    pub fn is_suspected(&self, members: &[ChunkserverId], id: ChunkserverId, now: Instant) -> bool {
+        let Some(by) = self.missed.get(&id) else { return false };
+        let misses =
+            |from: &&ChunkserverId| self.is_up(**from, now) && by.get(from).is_some_and(Option::is_some);
+        members.iter().filter(misses).count() > members.len() / 2
     }
 
     /// Space that a chunkserver may use, in bytes; 0 if unknown.

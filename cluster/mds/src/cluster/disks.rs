@@ -6,7 +6,6 @@ use super::Cluster;
 use crate::command::{Command, Members};
 use crate::context::unix_ms;
 use crate::refusal::Refusal;
-use crate::scheduler::view::host_of;
 use crate::scheduler::{Limits, View, leaders, leave};
 use crate::state::MetaState;
 use crate::state::placing::Decision;
@@ -38,6 +37,8 @@ pub enum Wish {
 pub struct Disk {
     /// Its row.
     pub row: Chunkserver,
+    /// Its host, see [`MetaState::hosts_by_chunkserver`].
+    pub host: String,
     /// Up, down or gone.
     pub state: ServerState,
     /// Its replicas, including those that are being added.
@@ -79,6 +80,7 @@ impl Cluster {
                 let held = || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
                 Some(Disk {
                     row: state.chunkserver(*id)?.clone(),
+                    host: view.servers.get(id)?.host.clone(),
                     state: view.servers.get(id)?.state,
                     replicas: held().count(),
                     bytes: held().map(|copyset| copyset.bytes).fold(0, u64::saturating_add),
@@ -191,6 +193,7 @@ fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> R
             )));
         }
         Wish::Maintain(time) => {
+            leave::may_maintain(view, ids).map_err(Refusal::precondition)?;
             let now_ms = unix_ms();
             Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }
         }
@@ -198,20 +201,29 @@ fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> R
     Ok(vec![Command::Place(decision)])
 }
 
-/// The chunkservers that an id, a host, an address or `zone=NAME` names.
+/// The chunkservers that an id, a host, an address, `host=NAME` or `zone=NAME` names. A number is an id.
 fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> {
-    let is_meant = |server: &&Chunkserver| match (what.parse::<u32>(), what.strip_prefix("zone=")) {
-        (Ok(id), _) => server.id.get() == id,
-        (_, Some(zone)) => server.zone == zone,
-        _ => server
-            .address
-            .as_deref()
-            .is_some_and(|address| address == what || host_of(address) == what.trim_matches(['[', ']'])),
-    };
-    let ids: Vec<_> = state.chunkservers().filter(is_meant).map(|server| server.id).collect();
-    match ids.is_empty() {
-        false => Ok(ids),
-        true => Err(Refusal::not_found(format!(
+    let name = what.strip_prefix("host=").unwrap_or(what).trim_matches(['[', ']']);
+    let is_meant =
+        |(server, host): &(&Chunkserver, &str)| match (what.parse::<u32>(), what.strip_prefix("zone=")) {
+            (Ok(id), _) => server.id.get() == id,
+            (_, Some(zone)) => server.zone == zone,
+            _ => {
+                (!name.is_empty() && host.eq_ignore_ascii_case(name))
+                    || server.address_host() == Some(name)
+                    || server.address.as_deref() == Some(what)
+            }
+        };
+    let servers = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
+    let ids: Vec<_> = servers.filter(is_meant).map(|(server, _)| server.id).collect();
+
+    let is_host = state.register().hosts.keys().any(|host| host.as_str().eq_ignore_ascii_case(name));
+    match (ids.is_empty(), is_host) {
+        (false, _) => Ok(ids),
+        (true, true) => Err(Refusal::not_found(format!(
+            "this host has no chunkservers, see spline host ls: given={what:?}"
+        ))),
+        (true, false) => Err(Refusal::not_found(format!(
             "no such chunkserver: give an id, a host or zone=NAME as spline cluster status shows them: given={what:?}"
         ))),
     }
@@ -245,11 +257,15 @@ mod tests {
 
     #[test]
     fn chunkservers_are_named_by_id_host_address_or_zone() {
+        let mut state = cluster();
+        state.set_owner(1, "store1");
+        state.set_owner(3, "2");
         let named = |what| {
-            select(&cluster(), what).unwrap_or_default().iter().map(ToString::to_string).collect::<String>()
+            select(&state, what).unwrap_or_default().iter().map(ToString::to_string).collect::<String>()
         };
+        assert_eq!(["store1", "Store1", "host=store1", "host=2"].map(named), ["12", "12", "12", "3"]);
         assert_eq!(["2", "a", "a:1", "zone=z2", "::1", "[::1]"].map(named), ["2", "12", "1", "23", "3", "3"]);
-        assert_eq!(["", "4", "z1", "zone="].map(named), [""; 4]);
+        assert_eq!(["", "4", "z1", "zone=", "host="].map(named), [""; 5]);
     }
 
     #[test]

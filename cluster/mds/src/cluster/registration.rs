@@ -5,6 +5,8 @@
 
 use crate::refusal::Refusal;
 use crate::state::MetaState;
+use crate::state::placing::hosts::host_of;
+use crate::state::record::Chunkserver;
 use crate::topology::Topology;
 use spline_types::Level;
 use std::net::SocketAddr;
@@ -14,6 +16,9 @@ use std::time::{Duration, Instant};
 const TEXT_BYTES_MAX: usize = 255;
 /// Most chunkservers of a cluster, lost ones included. Every answer to a heartbeat contains their addresses.
 const CHUNKSERVERS_MAX: usize = 10_000;
+
+/// The zone of a chunkserver about which nothing better is known.
+pub(super) const DEFAULT_ZONE: &str = "default";
 
 /// The request of a chunkserver for its id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,10 +37,13 @@ pub struct Registration {
     pub replaces: Option<String>,
     /// The newest level that its build knows.
     pub newest_level: Level,
+    /// The name in the certificate of its host, if there is one.
+    pub host: Option<String>,
 }
 
 /// Checks a chunkserver and returns its zone. Without a configured zone it stays in its previous one, even if its directory was emptied,
-/// because its address identifies it. In the zone of other replicas it could not get its lost replicas back.
+/// because its address identifies it. In the zone of other replicas it could not get its lost replicas back. A new one gets the
+/// zone of its host.
 ///
 /// # Errors
 /// `Invalid` for bad texts; `Precondition` for a build that is too old, or an address at which other hosts can not reach the caller;
@@ -47,7 +55,7 @@ pub fn admit(
     caller: Caller,
     now: Instant,
 ) -> Result<String, Refusal> {
-    let Registration { store_uuid, address, zone, keeps_zone, election_max_ms, replaces, newest_level } =
+    let Registration { store_uuid, address, zone, keeps_zone, election_max_ms, replaces, newest_level, host } =
         asked;
     newest_level.is_enough_for(state.level()).map_err(Refusal::precondition)?;
     let zone = zone.trim();
@@ -80,8 +88,27 @@ pub fn admit(
     if same_store.is_none() && state.chunkservers().count() >= CHUNKSERVERS_MAX {
         return Err(Refusal::no_space(format!("too many chunkservers: limit={CHUNKSERVERS_MAX}")));
     }
-    let before = same_store.or(same_address).filter(|_| *keeps_zone);
-    Ok(before.map_or(zone, |before| &before.zone).to_owned())
+    let before = same_store.or(same_address).map(|before| before.zone.as_str());
+    let inherited = before.or_else(|| zone_of_host(state, host.as_deref(), address));
+    Ok(inherited.filter(|_| *keeps_zone).unwrap_or(zone).to_owned())
+}
+
+/// The zone of the host's other disks, else the host's name. If the disks disagree, the oldest with a real zone decides.
+fn zone_of_host<'a>(state: &'a MetaState, host: Option<&'a str>, address: &str) -> Option<&'a str> {
+    let is_there = |server: &&Chunkserver| match host.zip(state.host_name(server.id)) {
+        Some((host, owner)) => host == owner,
+        None => server.address_host() == Some(host_of(address)),
+    };
+    let disks = state.chunkservers().filter(is_there);
+    let first = disks.min_by_key(|server| (server.gone, server.zone == DEFAULT_ZONE, server.id));
+    first.map(|server| server.zone.as_str()).or(host)
+}
+
+/// The zone of a known chunkserver that has none configured. A restore may have lost the one that it had from its host, and then hosts
+/// must not merge into one zone.
+pub(super) fn kept_zone(state: &MetaState, known: &Chunkserver) -> String {
+    let is_lost = known.zone == DEFAULT_ZONE && state.history() > 0;
+    state.host_name(known.id).filter(|_| is_lost).unwrap_or(&known.zone).to_owned()
 }
 
 /// `50 s`, `3 min` or `2 h`.
@@ -215,6 +242,7 @@ mod tests {
             election_max_ms: 1000,
             replaces: None,
             newest_level: Level::FIRST,
+            host: None,
         }
     }
 
@@ -249,6 +277,27 @@ mod tests {
         let blanks =
             Registration { zone: " z2 ".into(), keeps_zone: false, ..asked("store2", "10.0.0.2:6800") };
         assert_eq!(zone(&blanks), "z2", "replicas in both would lie in one rack");
+    }
+
+    #[test]
+    fn a_new_disk_without_a_configured_zone_gets_that_of_its_host() {
+        let start = Instant::now();
+        let (mut state, topology) = (cluster("10.0.0.1:6800"), Topology::new(DOWN_AFTER, start));
+        let zone = |state: &MetaState, address, host: Option<&str>| {
+            let asked = Registration { host: host.map(Into::into), ..asked("store2", address) };
+            admit(state, &topology, &asked, Caller::Here, start + DOWN_AFTER).expect("admitted")
+        };
+        assert_eq!(zone(&state, "10.0.0.1:6801", None), "z1");
+
+        state.set_owner(1, "one");
+        assert_eq!(zone(&state, "10.1.0.1:6800", Some("one")), "z1", "a second address of the host");
+        assert_eq!(zone(&state, "10.0.0.1:6801", Some("two")), "two", "the first disk of another host");
+
+        let first = state.chunkservers().next().expect("one").clone();
+        let unknown = Chunkserver { zone: DEFAULT_ZONE.into(), ..first.clone() };
+        assert_eq!(kept_zone(&state, &unknown), DEFAULT_ZONE);
+        state.apply(&Command::Restore { now_ms: 1 }).expect("restored");
+        assert_eq!([kept_zone(&state, &unknown), kept_zone(&state, &first)], ["one", "z1"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Raises the cluster's level once all processes know the next one. It is never lowered.
 //!
-//! Called by [`crate::service`], and with each heartbeat. Must never know: which formats a level changes.
+//! Called by [`crate::service`], with each heartbeat, and before the first copysets are created. Must never know: which formats a level changes.
 
 use super::Cluster;
 use crate::command::Command;
@@ -38,6 +38,21 @@ impl Cluster {
         Ok((level, next))
     }
 
+    /// Raises the level of a new cluster to `initial_level`, or as far as its processes know. This happens only once, so that whoever
+    /// installs a newer build later can still go back.
+    pub(super) async fn reach_initial_level(&self) -> Result<(), Refusal> {
+        let wanted = Level::new(self.context.config.initial_level);
+        let workers = self.context.crew().living(Instant::now()).map(|(_, worker)| worker.newest_level).min();
+        let level = self.context.ledger.peek(|state| {
+            initial_level(state, &self.context.topology(), workers.map_or(wanted, |known| known.min(wanted)))
+        });
+        let Some(level) = level else { return Ok(()) };
+
+        self.context.ledger.propose(Command::RaiseLevel { level, force: false }).await?;
+        tracing::info!(%level, "the new cluster has its level, builds that do not know it are refused");
+        Ok(())
+    }
+
     /// Refuses a chunkserver that is too old. If a chunkserver knows of a newer level than this server, the metadata was restored from an
     /// older backup, and the level is raised.
     pub(super) async fn follow_level(&self, heard: Level, newest: Level) -> Result<(), Refusal> {
@@ -53,6 +68,18 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// The highest level up to `limit` that all chunkservers, and all gateways with open volumes, know. `None` if the cluster has it, or is
+/// not a new one of this build.
+fn initial_level(state: &MetaState, topology: &Topology, limit: Level) -> Option<Level> {
+    let servers =
+        state.chunkservers().filter(|server| !server.gone).map(|server| topology.newest_level(server.id));
+    let gateways = state.volumes().filter_map(|volume| Some(volume.session.as_ref()?.gateway.level));
+    let level = servers.chain(gateways).fold(limit, Level::min);
+
+    let is_new = state.format_level() >= Level::newest() && state.history() == 0;
+    (is_new && level > state.level()).then_some(level)
 }
 
 /// Refuses unless every chunkserver has reported that it knows `next`, except those that were declared lost.
@@ -103,6 +130,35 @@ mod tests {
     use crate::topology::Heartbeat;
     use spline_types::ChunkserverId;
     use std::time::Duration;
+
+    #[test]
+    fn a_new_cluster_begins_at_the_level_that_its_first_chunkservers_know() {
+        let (newest, now) = (Level::newest(), Instant::now());
+        let begins_at = |founded_at, known: [Level; 2], limit| {
+            let (mut state, mut topology) =
+                (MetaState::default(), Topology::new(Duration::from_secs(5), now));
+            state.apply(&Command::FoundAt { level: founded_at }).expect("founded");
+            for (number, known) in (1..).zip(known) {
+                let command = Command::RegisterChunkserver {
+                    store_uuid: format!("store{number}"),
+                    address: format!("10.0.0.{number}:6800"),
+                    zone: format!("z{number}"),
+                    election_max_ms: 1000,
+                    replaces: None,
+                    now_ms: 1,
+                };
+                state.apply(&command).expect("registered");
+                topology.registered(ChunkserverId::new(number), known, now);
+            }
+            initial_level(&state, &topology, limit)
+        };
+
+        assert_eq!(begins_at(newest, [newest; 2], newest), Some(newest));
+        assert_eq!(begins_at(newest, [newest, Level::SNAPSHOTS], newest), Some(Level::SNAPSHOTS));
+        assert_eq!(begins_at(newest, [newest; 2], Level::NAMED), Some(Level::NAMED));
+        assert_eq!(begins_at(newest, [newest; 2], Level::FIRST), None);
+        assert_eq!(begins_at(Level::SNAPSHOTS, [newest; 2], newest), None, "its founder may be put back");
+    }
 
     #[test]
     fn the_level_waits_for_chunkservers_and_gateways() {

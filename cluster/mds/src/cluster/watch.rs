@@ -52,6 +52,8 @@ pub struct Status {
 pub struct ServerStatus {
     /// Its row.
     pub row: Chunkserver,
+    /// Its host, see [`MetaState::hosts_by_chunkserver`].
+    pub host: String,
     /// Up, down or gone.
     pub state: ServerState,
     /// Its last report.
@@ -138,8 +140,9 @@ impl Cluster {
                 .get(&goal)
                 .map(|bytes| Left { bytes: *bytes, time: watch.past.speeds.time_for(goal, *bytes) })
         };
-        let server = |row: &Chunkserver| ServerStatus {
+        let server = |(row, host): (&Chunkserver, &str)| ServerStatus {
             row: row.clone(),
+            host: host.to_owned(),
             state: state_of(&scene, row),
             report: topology.last_report(row.id).cloned().unwrap_or_default(),
             silent_for: scene.silent_for(row.id),
@@ -147,7 +150,9 @@ impl Cluster {
             drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
             maintained_for: scene.maintained_for(row.id),
         };
-        let (servers, rebuild) = (state.chunkservers().map(server).collect(), left(Goal::Rebuild));
+        let servers =
+            state.chunkservers().zip(state.hosts_by_chunkserver().into_values()).map(server).collect();
+        let rebuild = left(Goal::Rebuild);
         drop((watch, topology));
         condition.name_volumes(state, &survey);
         Status {

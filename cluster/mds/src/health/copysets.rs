@@ -6,9 +6,12 @@ use super::left::{Goal, Speeds};
 use super::survey::{Health, Survey, Trouble};
 use super::words::{LINES_MAX, NAMED_MAX, are, have, span};
 use super::{Condition, Scene, Writes};
+use crate::hosts::named;
+use crate::placement::has_enough;
 use crate::state::MetaState;
-use spline_types::{ByteSize, CopysetId};
+use spline_types::{ByteSize, CopysetId, Level};
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 /// Warns about copysets in which writes wait or are refused.
 pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &Survey) {
@@ -112,6 +115,34 @@ pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &
         );
         condition.warn(Writes::GoOn, "one_zone", text);
     }
+    warn_of_shared_hosts(condition, scene, survey);
+}
+
+fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let (state, replicas) = (scene.state, scene.config.replicas as usize);
+    if survey.on_one_host == 0 {
+        return;
+    }
+    let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
+    let hosts: BTreeSet<&str> =
+        lasting.filter(|(server, _)| !server.gone && !server.draining).map(|(_, host)| host).collect();
+    // A trial on one machine, which no other host can join.
+    if hosts.len() == 1 && hosts.iter().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())) {
+        return;
+    }
+
+    let remedy = match (has_enough(hosts.into_iter(), replicas), state.format_level() >= Level::MANAGED) {
+        (false, _) => format!("add chunkservers on other hosts, {replicas} hosts are needed"),
+        (true, false) => "run spline cluster upgrade, then they are moved".to_owned(),
+        (true, true) => "they are being moved, do not stop that host meanwhile".to_owned(),
+    };
+    let text = format!(
+        "{} of {} copysets have several replicas on one host ({}), which fail together: {remedy}",
+        survey.on_one_host,
+        survey.copysets.len(),
+        named(&Vec::from_iter(&survey.crowded))
+    );
+    condition.warn(Writes::GoOn, "one_host", text);
 }
 
 impl Condition {

@@ -1,9 +1,10 @@
-//! Warnings of plain text, of certificates, and of the authority.
+//! Warnings of plain text, of certificates, of the authority, and of workers that other hosts can not reach.
 
 use super::Condition;
 use super::words::{LINES_MAX, span};
 use crate::hosts::named;
 use crate::hosts::plan::View;
+use crate::hosts::reports::outward;
 use std::time::Duration;
 
 impl Condition {
@@ -19,6 +20,28 @@ impl Condition {
         }
         self.warn_of_certificates(view);
         self.warn_of_authority(view);
+        self.warn_of_worker_addresses(view);
+    }
+
+    fn warn_of_worker_addresses(&mut self, view: &View) {
+        let live = || view.reports.live(view.now);
+        if live().all(|report| report.process.from.and_then(outward).is_none()) {
+            return;
+        }
+
+        let workers = live().filter(|report| report.process.kind == "worker");
+        let hidden = workers.filter_map(|report| {
+            let listen = report.process.listen.filter(|listen| outward(listen.ip()).is_none())?;
+            let name = report.shown.as_ref().map(|shown| &shown.host).or(report.hostname.as_ref());
+            Some((name.map_or_else(|| "a host".to_owned(), ToString::to_string), listen))
+        });
+        for (host, listen) in hidden.take(LINES_MAX) {
+            let text = format!(
+                "the worker on {host} is at {listen}, so other hosts can not read restored volumes through it: set listen in its \
+                 configuration to an address that they can reach, then restart it"
+            );
+            self.warn_about("worker_address", host, text);
+        }
     }
 
     fn warn_of_plain_text(&mut self, view: &View, now_ms: u64) {

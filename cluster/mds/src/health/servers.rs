@@ -67,11 +67,7 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
 
 fn silence(scene: &Scene, server: &Chunkserver) -> String {
     let Chunkserver { id, zone, .. } = server;
-    let host = server
-        .address
-        .as_ref()
-        .and_then(|address| address.rsplit_once(':'))
-        .map_or("no address", |(host, _)| host);
+    let host = scene.state.host_name(*id).or(server.address_host()).unwrap_or("no address");
     let unit =
         scene.topology.last_report(*id).map(|report| report.unit.as_str()).filter(|unit| !unit.is_empty());
     format!(

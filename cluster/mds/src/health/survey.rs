@@ -186,16 +186,21 @@ pub struct Survey {
     pub(super) is_rebuilding: bool,
     /// Copysets with two members in one zone.
     pub(super) in_one_zone: usize,
+    /// Copysets with two members on one host.
+    pub(super) on_one_host: usize,
+    /// The hosts of those members.
+    pub(super) crowded: BTreeSet<String>,
     troubled: BTreeMap<Trouble, BTreeSet<ChunkserverId>>,
 }
 
 impl Survey {
     /// Looks at each copyset once.
     pub fn of(scene: &Scene) -> Self {
-        let mut survey = Self::default();
+        let (mut survey, hosts) = (Self::default(), scene.state.hosts_by_chunkserver());
         for (id, copyset) in scene.state.copysets() {
             let health = Health::of(scene, id, copyset);
             survey.count_members(scene, &health, copyset);
+            survey.count_hosts(&health, &hosts);
             survey.count_copies(scene, &health, copyset);
             survey.copysets.push(health);
         }
@@ -231,6 +236,16 @@ impl Survey {
         let zones: Vec<_> =
             health.members.iter().filter_map(|id| Some(&scene.state.chunkserver(*id)?.zone)).collect();
         self.in_one_zone += usize::from((1..zones.len()).any(|at| zones[..at].contains(&zones[at])));
+    }
+
+    fn count_hosts(&mut self, health: &Health, hosts: &BTreeMap<ChunkserverId, &str>) {
+        let known = health.members.iter().filter(|id| !health.troubles.contains(&(**id, Trouble::Gone)));
+        let hosts: Vec<&str> =
+            known.filter_map(|id| hosts.get(id).copied()).filter(|host| !host.is_empty()).collect();
+        if let Some(at) = (1..hosts.len()).find(|at| hosts[..*at].contains(&hosts[*at])) {
+            self.on_one_host += 1;
+            self.crowded.insert(hosts[at].to_owned());
+        }
     }
 
     fn count_copies(&mut self, scene: &Scene, health: &Health, copyset: &Copyset) {

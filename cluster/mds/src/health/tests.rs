@@ -255,6 +255,28 @@ fn chunkservers_out_of_reach_are_reported() {
 }
 
 #[test]
+fn a_leader_behind_a_closed_port_hands_over_before_the_status_is_sure() {
+    use crate::scheduler::{Limits, Operator, View, plan};
+
+    let mut lab = Lab::new();
+    let now = lab.start;
+    let planned = |lab: &Lab| {
+        let view = View::of(&lab.state, &lab.topology, now, START_MS);
+        plan(&view, Limits::from(&lab.config), &mut rand::rng()).operators
+    };
+    let misses = || Heartbeat { lost_peers: vec![id(1)], ..Heartbeat::default() };
+
+    lab.hear(3, misses(), now);
+    lab.hear_all(&[1], now);
+    assert_eq!(planned(&lab), [], "the fault may be with the one that says so");
+    lab.hear(2, misses(), now);
+    assert_eq!(planned(&lab), [], "it may be dead, and then there is an election");
+    lab.hear_all(&[1], now);
+    assert!(matches!(planned(&lab)[..], [Operator::Transfer { copyset, .. }] if copyset.get() == 1));
+    assert!(!lab.told(now).1.contains(&"out_of_reach"));
+}
+
+#[test]
 fn replicas_that_have_stopped_and_zones_that_are_shared_are_told() {
     let mut lab = Lab::new();
     let stopped = ReplicaReport { copyset: CopysetId::new(2), stopped: true, ..ReplicaReport::default() };
@@ -263,6 +285,56 @@ fn replicas_that_have_stopped_and_zones_that_are_shared_are_told() {
     let mut lab = Lab::new();
     lab.register(3, "10.0.0.3:6800", "a");
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["one_zone"]));
+}
+
+#[test]
+fn replicas_on_one_host_are_told_whatever_their_zones() {
+    let mut lab = Lab::new();
+    lab.register(3, "10.0.0.1:6801", "c");
+    assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["one_host"]));
+    lab.says(
+        lab.start,
+        "2 of 2 copysets have several replicas on one host (10.0.0.1), which fail together: run",
+    );
+    lab.state.apply(&Command::FoundAt { level: Level::newest() }).expect("applied");
+    lab.state.set_owner(1, "store1");
+    lab.says(lab.start, "(store1), which fail together: they are being moved");
+
+    // Certificates count before addresses: a host may have several, and hosts may share one.
+    lab.state.set_owner(3, "store3");
+    assert_eq!(lab.told(lab.start).1, [""; 0]);
+    [2, 4].into_iter().for_each(|number| lab.state.set_owner(number, "store1"));
+    lab.says(lab.start, "(store1), which fail together: add chunkservers on other hosts, 3 hosts are needed");
+
+    let mut trial = Lab::new();
+    (1..=4).for_each(|number| trial.register(number, &format!("127.0.0.1:{number}"), &number.to_string()));
+    assert_eq!(trial.told(trial.start).1, [""; 0]);
+}
+
+#[test]
+fn a_worker_on_loopback_is_told_if_the_cluster_has_other_hosts() {
+    use crate::hosts::plan::View;
+    use crate::hosts::reports::{Process, Report, Reports};
+
+    let (state, now) = (MetaState::default(), Instant::now());
+    let told = |processes: &[(&str, &str, &str)]| {
+        let mut reports = Reports::new(now);
+        reports.own.address = "10.0.0.1:6700".parse().ok();
+        for (from, kind, listen) in processes {
+            let process =
+                Process { from: from.parse().ok(), kind: (*kind).into(), listen: listen.parse().ok() };
+            let hostname = "one".parse().ok();
+            reports.note(Report { process, hostname, shown: None, trusts: Vec::new(), revision: 1 }, now);
+        }
+        let mut condition = Condition::default();
+        condition.warn_of_hosts(&View { state: &state, reports: &reports, now }, START_MS);
+        condition.warnings.into_iter().map(|warning| warning.text).collect::<String>()
+    };
+
+    let (hidden, gateway) = (("", "worker", "127.0.0.1:6720"), ("10.0.0.2", "gateway", ""));
+    assert!(told(&[hidden, gateway]).starts_with("the worker on one is at 127.0.0.1:6720, so other hosts"));
+    assert_eq!(told(&[hidden, ("", "gateway", "")]), "");
+    assert_eq!(told(&[("", "worker", "10.0.0.1:6720"), gateway]), "");
 }
 
 #[test]

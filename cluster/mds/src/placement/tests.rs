@@ -1,4 +1,4 @@
-//! Properties of placement: distinct zones, balance, bounded scatter width.
+//! Properties of placement: distinct zones and hosts, balance, bounded scatter width.
 
 use super::*;
 use proptest::prelude::*;
@@ -7,7 +7,10 @@ use rand::rngs::StdRng;
 
 fn sites(per_zone: &[usize]) -> Vec<Site> {
     let zones = per_zone.iter().enumerate().flat_map(|(zone, count)| vec![format!("z{zone}"); *count]);
-    (1..).zip(zones).map(|(id, zone)| Site { id: ChunkserverId::new(id), zone }).collect()
+    (1..)
+        .zip(zones)
+        .map(|(id, zone)| Site { id: ChunkserverId::new(id), zone, host: format!("h{id}") })
+        .collect()
 }
 
 fn plan(
@@ -65,6 +68,22 @@ proptest! {
         for members in plan(&sites, 60, 3, width, seed) {
             let zones: BTreeSet<_> = members.iter().map(|member| zone_of[member]).collect();
             prop_assert_eq!(zones.len(), 3);
+        }
+    }
+
+    #[test]
+    fn members_lie_on_distinct_hosts_whatever_the_zones_say(
+        disks in proptest::collection::vec((0u8..5, 0u8..5), 3..12), width in 2usize..20, seed: u64,
+    ) {
+        // Three zones at least, which may all be on one host.
+        let disks: Vec<_> = disks.into_iter().chain([(0, 0), (0, 1), (0, 2)]).collect();
+        let site = |(id, (host, zone))| Site { id: ChunkserverId::new(id), zone: format!("z{zone}"), host: format!("h{host}") };
+        let sites: Vec<_> = (0..).zip(disks.iter().copied()).map(site).collect();
+        let has_hosts = BTreeSet::from_iter(disks.iter().map(|(host, _)| host)).len() >= 3;
+
+        for members in plan(&sites, 30, 3, width, seed) {
+            let (hosts, zones): (BTreeSet<_>, BTreeSet<_>) = members.iter().map(|id| disks[id.get() as usize]).unzip();
+            prop_assert_eq!(if has_hosts { hosts.len() } else { zones.len() }, 3);
         }
     }
 

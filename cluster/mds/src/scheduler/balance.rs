@@ -61,8 +61,9 @@ pub(super) fn even_out(round: &mut Round) {
             let mut movable = BTreeMap::new();
             servers.iter().take_while(is_emptier).filter(may_take).find_map(|to| {
                 let zone = view.servers.get(to)?.zone.as_str();
+                let is_own = view.server_is(*from, |server| server.zone == zone);
                 let is_there =
-                    |id: &ChunkserverId| id != from && view.server_is(*id, |server| server.zone == zone);
+                    |id: &ChunkserverId| !is_own && view.server_is(*id, |server| server.zone == zone);
                 let movable: &Vec<_> = movable.entry(zone).or_insert_with(|| {
                     held.iter().copied().filter(|copyset| !copyset.members.iter().any(is_there)).collect()
                 });
@@ -88,8 +89,14 @@ fn choose<'a>(
     if !helps(REPLICA_BYTES) {
         return None;
     }
+
+    let (view, host) = (round.view, &round.view.servers.get(&to)?.host);
+    let is_there = |id: &ChunkserverId| view.server_is(*id, |server| server.host == *host);
+    let needs_free_host = round.domains.by_host && !is_there(&from);
     let fits = |copyset: &&CopysetView| {
         helps(copyset.weight())
+            && !copyset.members.contains(&to)
+            && !(needs_free_host && copyset.members.iter().any(is_there))
             && round.has_room(to, copyset.bytes.saturating_mul(2))
             && round.idle_leader(copyset).is_some_and(|leader| round.loads.of(leader).gives < COPIES_MAX)
             && copyset.members.iter().all(|member| round.view.is_sound(copyset, *member))

@@ -3,7 +3,7 @@
 use super::Operator;
 use super::round::Round;
 use crate::config::COPYSETS_MAX;
-use crate::placement::{Shape, Site, plan_more_copysets};
+use crate::placement::{Shape, Site, has_enough, plan_more_copysets};
 use rand::Rng;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,10 +50,19 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
             as usize
     };
     let (sites, weights): (Vec<_>, Vec<_>) = usable()
-        .map(|(id, server)| (Site { id: *id, zone: server.zone.clone() }, weigh(server.capacity)))
+        .map(|(id, server)| {
+            (Site { id: *id, zone: server.zone.clone(), host: server.host.clone() }, weigh(server.capacity))
+        })
         .unzip();
     let first = limits.initial_chunkservers.max(CHUNKSERVERS_MIN) * MEDIAN;
-    let weight = usable_weight(&sites, &weights, limits.replicas);
+    let mut weight = usable_weight(sites.iter().map(|site| site.zone.as_str()), &weights, limits.replicas);
+    if round.domains.by_host {
+        let hosts = sites.iter().map(|site| site.host.as_str());
+        if !has_enough(hosts.clone(), limits.replicas) {
+            return;
+        }
+        weight = weight.min(usable_weight(hosts, &weights, limits.replicas));
+    }
     let most = (REPLICAS_MAX * weight / MEDIAN / limits.replicas).min(COPYSETS_MAX as usize);
     let due = (limits.copysets * weight / first).min(most);
     let missing = due.saturating_sub(view.copysets.len());
@@ -67,15 +76,15 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
         .extend(plan_more_copysets(&sites, &weights, existing, shape, random).map(Operator::Create));
 }
 
-/// The sum of the weights, without what a zone can not use because it holds only one replica of each copyset.
-fn usable_weight(sites: &[Site], weights: &[usize], replicas: usize) -> usize {
-    let mut zones = BTreeMap::<&str, usize>::new();
-    for (site, weight) in sites.iter().zip(weights) {
-        *zones.entry(&site.zone).or_default() += weight;
+/// The sum of the weights, without what a zone or host can not use because it holds only one replica of each copyset.
+fn usable_weight<'a>(domains: impl Iterator<Item = &'a str>, weights: &[usize], replicas: usize) -> usize {
+    let mut sums = BTreeMap::<&str, usize>::new();
+    for (domain, weight) in domains.zip(weights) {
+        *sums.entry(domain).or_default() += weight;
     }
-    let mut zones: Vec<usize> = zones.into_values().collect();
-    zones.sort_unstable();
+    let mut sums: Vec<usize> = sums.into_values().collect();
+    sums.sort_unstable();
     let without_largest =
-        |count: usize| zones.iter().rev().skip(count).sum::<usize>() * replicas / (replicas - count);
+        |count: usize| sums.iter().rev().skip(count).sum::<usize>() * replicas / (replicas - count);
     (0..replicas).map(without_largest).min().unwrap_or(0)
 }

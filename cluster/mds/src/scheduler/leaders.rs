@@ -67,7 +67,9 @@ pub(super) fn evacuate(round: &mut Round) {
     let view = round.view;
     for copyset in &view.copysets {
         let Some(from) = round.idle_leader(copyset) else { continue };
-        let must_go = !view.takes_part(copyset, from) || view.server_is(from, |server| server.is_maintained);
+        let must_go = !view.takes_part(copyset, from)
+            || copyset.suspected.contains(&from)
+            || view.server_is(from, |server| server.is_maintained);
         // Two members that are drained must not hand over to each other for ever.
         if (must_go || view.server_is(from, |server| server.is_draining))
             && let Some(to) = heir(round, copyset, from).filter(|to| must_go || should_lead(view, *to))

@@ -1,6 +1,7 @@
 //! Judges whether the cluster can do without some chunkservers: for good (drain), or for a while (maintenance).
 
-use super::{CopysetView, Limits, View};
+use super::domains::Domains;
+use super::{CopysetView, Limits, ServerView, View};
 use crate::topology::ServerState;
 use spline_types::{ByteSize, ChunkserverId};
 use std::cmp::Reverse;
@@ -21,7 +22,7 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
         return Ok(());
     }
     let staying = view.servers.iter().filter(|(id, server)| !leaves(id) && server.state != ServerState::Gone);
-    let mut rooms: Vec<(&str, u64)> = staying
+    let mut rooms: Vec<(&ServerView, u64)> = staying
         .filter(|(_, server)| {
             server.state == ServerState::Up
                 || server.is_maintained
@@ -29,29 +30,56 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
         })
         .map(|(_, server)| {
             let room = server.free.saturating_sub(server.capacity / RESERVE_PART);
-            (server.zone.as_str(), if server.full { 0 } else { room })
+            (server, if server.full { 0 } else { room })
         })
         .collect();
-    let zones = rooms.iter().map(|(zone, _)| *zone).collect::<BTreeSet<_>>().len();
+
+    let count = |domain: fn(&ServerView) -> &str| {
+        rooms.iter().map(|(server, _)| domain(server)).collect::<BTreeSet<_>>().len()
+    };
+    let (zones, hosts) = (count(|server| &server.zone), count(|server| &server.host));
     if zones < limits.replicas {
         return Err(format!(
             "too few zones would be left, each replica needs its own: add a chunkserver first: zones_left={zones} replicas={}",
             limits.replicas
         ));
     }
+    let domains = Domains::new(view, limits.replicas);
+    if domains.by_host && hosts < limits.replicas {
+        return Err(format!(
+            "too few hosts would be left, each replica needs its own: add a chunkserver on another host first: hosts_left={hosts} \
+             replicas={}",
+            limits.replicas
+        ));
+    }
+
     let mut moving: Vec<&CopysetView> =
         view.copysets.iter().filter(|copyset| copyset.members.iter().any(leaves)).collect();
     moving.sort_by_key(|copyset| Reverse(copyset.bytes));
     let (mut total, mut homeless) = (0u64, 0u64);
     for copyset in moving {
         let kept: Vec<_> = copyset.members.iter().copied().filter(|id| !leaves(id)).collect();
-        let mut used = view.zones(&kept);
+        let mut used = domains.servers(&kept);
+        // A drain must not bring two replicas into one zone, but need not end that either.
+        let may_share_zone =
+            domains.by_host && copyset.members.iter().any(|id| domains.shared_by(*id, &copyset.members).zone);
         for _ in kept.len()..copyset.members.len().min(limits.replicas) {
             total = total.saturating_add(copyset.bytes);
-            match rooms.iter_mut().filter(|(zone, _)| !used.contains(zone)).max_by_key(|(_, room)| *room) {
-                Some((zone, room)) if *room >= copyset.bytes => {
+            let places = rooms.iter_mut().filter_map(|(server, room)| {
+                let shared = domains.shared(server, &used);
+                (!shared.host && (!shared.zone || may_share_zone)).then_some((!shared.zone, room, *server))
+            });
+            match places.max_by_key(|(is_free, room, _)| (*is_free, **room)) {
+                None => {
+                    return Err(format!(
+                        "a replica would find no chunkserver on a host and in a zone that the other replicas leave free: add one first, \
+                         or correct the zones: copyset={}",
+                        copyset.id
+                    ));
+                }
+                Some((_, room, server)) if *room >= copyset.bytes => {
                     *room -= copyset.bytes;
-                    used.push(zone);
+                    used.push(server);
                 }
                 _ => homeless = homeless.saturating_add(copyset.bytes),
             }
@@ -60,12 +88,36 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
     match homeless {
         0 => Ok(()),
         _ => Err(format!(
-            "{} would have to move, and {} of that find no room in a zone that the other replicas leave free: add space first, or \
-             delete volumes",
+            "{} would have to move, and {} of that find no room on a host and in a zone that the other replicas leave free: add space \
+             first, or delete volumes",
             ByteSize(total),
             ByteSize(homeless)
         )),
     }
+}
+
+/// Checks that no copyset has its majority on one host of these chunkservers.
+///
+/// # Errors
+/// Names the host.
+pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String> {
+    let hosts: BTreeSet<_> = servers.iter().filter_map(|id| Some(&view.servers.get(id)?.host)).collect();
+    for host in hosts {
+        let is_there =
+            |id: &&ChunkserverId| servers.contains(id) && view.server_is(**id, |server| server.host == *host);
+        let depends = |copyset: &&CopysetView| {
+            let there = copyset.members.iter().filter(is_there).count();
+            there > 1 && 2 * there >= copyset.members.len() && !view.is_beyond_repair(copyset)
+        };
+        let count = view.copysets.iter().filter(depends).count();
+        if count > 0 {
+            return Err(format!(
+                "copysets with several replicas on this host would have no majority: wait until spline cluster status shows that these \
+                 have moved, or maintain one chunkserver at a time: host={host} copysets={count}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// How many copysets would stop, or hold an election, if these chunkservers stopped now. Only members that were heard `within` this time

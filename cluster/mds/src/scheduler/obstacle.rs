@@ -7,6 +7,8 @@ use crate::state::placing::Reason;
 pub enum Rule {
     /// No chunkserver is in a zone that the other members leave free.
     Zones,
+    /// Those that are, are on the hosts of the other members.
+    Hosts,
     /// None of those has room.
     Room,
     /// The members that take part would be no majority afterwards.
@@ -26,14 +28,19 @@ impl Rule {
             Reason::Repair => "be rebuilt",
             Reason::Drain => "leave a draining chunkserver",
             Reason::Replicas => "get the configured number of replicas",
-            Reason::Zone => "be spread over distinct zones",
+            Reason::Zone => "be spread over distinct hosts and zones",
             Reason::Balance => "be moved",
         };
         let why = match self {
             Self::Zones => {
                 "each replica needs a zone of its own: start or add a chunkserver in a zone that the others do not use"
             }
-            Self::Room => "no chunkserver in a free zone has room: add space, or delete volumes",
+            Self::Hosts => {
+                "each replica needs a host of its own: start or add a chunkserver on a host and in a zone that the others do not use"
+            }
+            Self::Room => {
+                "no chunkserver on a free host and in a free zone has room: add space, or delete volumes"
+            }
             Self::Majority => {
                 "no majority would be up and caught up: start the other chunkservers, or end their maintenance"
             }

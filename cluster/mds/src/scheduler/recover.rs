@@ -53,14 +53,9 @@ pub(super) fn repair(round: &mut Round) -> Ordered {
     let mut all = Ordered::Yes;
     for (copyset, lost) in due {
         let is_surplus = round.view.is_managed && copyset.members.len() > round.limits.replicas;
-        // With two losses, maybe only one has a place: prefer the one whose zone has a chunkserver.
+        // With two losses, maybe only one has a place.
         let has_heir = |id: &ChunkserverId| {
-            let zone = round.view.zones(&[*id]);
-            round
-                .view
-                .servers
-                .values()
-                .any(|server| server.takes_replicas() && zone.contains(&server.zone.as_str()))
+            round.newcomer(copyset, &copyset.after(&[], Some(*id)), Some(*id), Reason::Repair).is_ok()
         };
         let remove =
             lost.iter().copied().find(|id| lost.len() == 1 || has_heir(id)).or(lost.first().copied());

@@ -1,5 +1,6 @@
 //! One round of the schedulers: what they have ordered so far, where a new replica goes, and the rules that every change must keep.
 
+use super::domains::{Domains, Shared};
 use super::load::Loads;
 use super::obstacle::Rule;
 use super::{CopysetView, Limits, Operator, View, leaders, recover};
@@ -26,6 +27,7 @@ pub(super) enum Ordered {
 pub(super) struct Round<'a> {
     pub(super) view: &'a View,
     pub(super) limits: Limits,
+    pub(super) domains: Domains<'a>,
     pub(super) loads: Loads,
     pub(super) operators: Vec<Operator>,
     pub(super) obstacles: BTreeMap<(Reason, Rule), usize>,
@@ -44,6 +46,7 @@ impl<'a> Round<'a> {
         Self {
             view,
             limits,
+            domains: Domains::new(view, limits.replicas),
             is_mass_silence: recover::is_mass_silence(view, &loads),
             loads,
             operators: Vec::new(),
@@ -108,7 +111,7 @@ impl<'a> Round<'a> {
         }
         let mut add = Vec::new();
         for _ in 0..count {
-            match self.newcomer(copyset, &copyset.after(&add, remove), reason) {
+            match self.newcomer(copyset, &copyset.after(&add, remove), remove, reason) {
                 Ok(id) => add.push(id),
                 Err(rule) => return self.forbid(reason, rule),
             }
@@ -117,24 +120,35 @@ impl<'a> Round<'a> {
     }
 
     /// The best chunkserver to join `staying`. It may be busy: the change waits for it rather than take a doubtful one.
-    fn newcomer(
+    pub(super) fn newcomer(
         &self,
         copyset: &CopysetView,
         staying: &[ChunkserverId],
+        remove: Option<ChunkserverId>,
         reason: Reason,
     ) -> Result<ChunkserverId, Rule> {
-        let zones = self.view.zones(staying);
+        let (domains, others) = (self.domains, self.domains.servers(staying));
+        // A zone is used twice only to avoid using a host twice.
+        let may_share_zone = !domains.has(&others, |shared| shared == Shared::NOTHING)
+            && match reason {
+                Reason::Zone => remove.is_some_and(|id| domains.shared_by(id, &copyset.members).host),
+                _ => domains.has(&others, |shared| !shared.zone),
+            };
+
         // A replica that is missing on a running chunkserver may be replaced there, and then gets the space of the lost one.
         let is_own = |id: &ChunkserverId| reason == Reason::Repair && copyset.missing.contains(id);
         let mut in_free_zones = (self.view.servers.iter())
             .filter(|(id, server)| server.takes_replicas() && (is_own(id) || !copyset.members.contains(id)))
-            .filter(|(_, server)| !zones.contains(&server.zone.as_str()))
+            .filter(|(_, server)| may_share_zone || !domains.shared(server, &others).zone)
             .peekable();
         in_free_zones.peek().ok_or(Rule::Zones)?;
+        let mut apart = in_free_zones.filter(|(_, server)| !domains.shared(server, &others).host).peekable();
+        apart.peek().ok_or(Rule::Hosts)?;
+
         let fits = |id: &ChunkserverId, copies| {
             is_own(id) || self.has_room(*id, copyset.bytes.saturating_mul(copies))
         };
-        let ranked = in_free_zones.filter(|(id, server)| !server.full && fits(id, 1)).map(|(id, server)| {
+        let ranked = apart.filter(|(id, server)| !server.full && fits(id, 1)).map(|(id, server)| {
             // Whom others can not reach, the leader may not reach either. A copy that has to be repeated needs up to twice the space.
             let doubts = (server.missed_by, copyset.stalled_on.contains(id), !fits(id, 2));
             let is_busy = self.loads.of(*id).takes >= COPIES_MAX;

@@ -27,7 +27,7 @@ impl World {
             .view
             .servers
             .iter()
-            .map(|(id, server)| Site { id: *id, zone: server.zone.clone() })
+            .map(|(id, server)| Site { id: *id, zone: server.zone.clone(), host: server.host.clone() })
             .collect();
         let shape = Shape { copysets, replicas, scatter_width: limits.scatter_width };
         let members = plan_copysets(&sites, shape, &mut world.random).expect("enough zones");
@@ -41,7 +41,12 @@ impl World {
     }
 
     fn join(&mut self, zone: u32, gib: u64) {
-        let new = ServerView { capacity: gib * GIB, free: gib * GIB, ..server(&format!("z{zone}")) };
+        self.join_on(zone, zone, gib);
+    }
+
+    fn join_on(&mut self, host: u32, zone: u32, gib: u64) {
+        let host = format!("h{host}");
+        let new = ServerView { host, capacity: gib * GIB, free: gib * GIB, ..server(&format!("z{zone}")) };
         self.view.servers.insert(id(self.view.servers.len() as u32 + 1), new);
     }
 
@@ -105,11 +110,10 @@ impl World {
     fn settle(&mut self) -> usize {
         assert!((0..2000).any(|_| !self.step()), "the schedulers do not come to rest");
         for copyset in &self.view.copysets {
-            assert_eq!(
-                BTreeSet::from_iter(self.view.zones(&copyset.members)).len(),
-                self.limits.replicas,
-                "{copyset:?}"
-            );
+            let servers = copyset.members.iter().map(|id| &self.view.servers[id]);
+            let (zones, hosts): (BTreeSet<_>, BTreeSet<_>) =
+                servers.map(|server| (&server.zone, &server.host)).unzip();
+            assert_eq!([zones.len(), hosts.len()], [self.limits.replicas; 2], "{copyset:?}");
             assert_eq!(copyset.members.len(), self.limits.replicas);
             assert!(copyset.members.iter().all(|id| self.view.servers[id].takes_replicas()), "{copyset:?}");
         }
@@ -167,6 +171,38 @@ fn a_cluster_that_grows_drains_and_loses_disks_becomes_even_without_detours() {
         world.lose(2);
         world.settle_directly();
     }
+}
+
+#[test]
+fn disks_in_zones_of_their_own_never_bring_two_replicas_onto_their_host() {
+    let mut world = World::new(3, 3, 30, 3, 1);
+    world.join_on(0, 9, 10_000);
+    world.settle();
+    let [old, new] = [1, 4].map(|raw| world.held(id(raw)).map(CopysetView::weight).sum::<u64>());
+    assert!(new * 100 >= old * 80, "the two disks of the host share its replicas: {old} {new}");
+    assert_eq!(world.view.copysets.len(), 30, "the other hosts have not grown");
+
+    (1..3).for_each(|host| world.join_on(host, 9, 10_000));
+    world.settle();
+    assert_eq!(world.view.copysets.len(), 45, "the new disks are all in one zone");
+    world.join(3, 10_000);
+    world.server(2).is_draining = true;
+    world.settle();
+    world.lose(3);
+    world.settle();
+}
+
+#[test]
+fn replicas_that_share_a_host_are_moved_apart() {
+    let mut world = World::new(4, 4, 40, 3, 1);
+    world.server(4).host = "h0".into();
+    world.settle();
+
+    // A cluster that began on one machine.
+    let mut world = World::new(3, 3, 10, 3, 1);
+    (2..=3).for_each(|raw| world.server(raw).host = "h0".into());
+    (1..3).for_each(|zone| world.join(zone, 10_000));
+    assert_eq!(world.settle(), 20);
 }
 
 #[test]

@@ -81,6 +81,12 @@ impl View {
         self.servers.get_mut(&id(raw)).expect("exists")
     }
 
+    /// Puts each chunkserver on the host of its letter.
+    fn on(mut self, hosts: &str) -> Self {
+        self.servers.values_mut().zip(hosts.chars()).for_each(|(server, host)| server.host = host.into());
+        self
+    }
+
     fn silence(&mut self, raw: u32, for_s: u64) {
         (self.at(raw).state, self.at(raw).silent_for) = (Down, seconds(for_s));
     }
@@ -287,6 +293,53 @@ fn members_are_brought_to_the_right_number_and_zones() {
     view.is_held_up("older build");
     view.silence(4, 5);
     view.is_held_up("a zone of its own");
+}
+
+#[test]
+fn a_lost_replica_is_not_rebuilt_beside_another_while_there_are_enough_hosts() {
+    let mut view = view("abcd", 1).on("xyzx");
+    view.silence(3, 600);
+    view.is_held_up("a host of its own");
+    view.at(3).state = Gone;
+    assert_eq!(view.planned(), [change(1, &[4], 3, Repair)], "two hosts are left");
+    view.servers.insert(id(5), server("b"));
+    assert_eq!(view.planned(), [change(1, &[5], 3, Repair)], "rather one zone than one host");
+}
+
+#[test]
+fn hosts_come_before_zones_and_too_few_hosts_move_nothing() {
+    let mut view = view("abcb", 1).on("yxxz");
+    assert_eq!(
+        view.planned(),
+        [change(1, &[4], 2, Zone)],
+        "of the two, the one whose zone the third host has"
+    );
+
+    view.at(4).zone = "a".into();
+    assert_eq!(view.planned(), [change(1, &[4], 3, Zone)]);
+    view.copysets[0].members = ids(&[1, 2, 4]);
+    view.is_held_up("distinct hosts and zones");
+
+    assert_eq!(self::view("abc", 1).on("xxx").planned(), []);
+    assert_eq!(self::view("abcb", 1).on("xxxy").under(limits()).obstacles, [""; 0]);
+}
+
+#[test]
+fn drain_and_maintenance_count_hosts() {
+    let refusal = |view: &View, raw| leave::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
+    assert!(refusal(&view("abcd", 1).on("xyzx"), 3).ends_with("hosts_left=2 replicas=3"));
+    assert_eq!(refusal(&view("abcd", 1).on("xyzx"), 1), "");
+    assert_eq!(refusal(&view("abcd", 1).on("xxxx"), 3), "", "one machine has only zones");
+    assert!(refusal(&view("abcdb", 1).on("xyzxw"), 3).contains("would find no chunkserver"));
+
+    let mut small = view("abcdc", 1).on("xyzxw");
+    small.at(5).free = 0;
+    assert!(refusal(&small, 3).contains("find no room"), "the room on 4 is of no use");
+
+    let crowded = view("abc", 2).on("xxy");
+    let refused = leave::may_maintain(&crowded, &ids(&[1, 2])).expect_err("two of three");
+    assert!(refused.ends_with("host=x copysets=2"), "{refused}");
+    assert_eq!(leave::may_maintain(&crowded, &ids(&[1])), Ok(()));
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub struct ServerView {
     pub free: u64,
     /// How many others can not reach it.
     pub missed_by: usize,
-    /// The host in its address.
+    /// Its host, see [`MetaState::hosts_by_chunkserver`].
     pub host: String,
     /// Time since it joined the cluster.
     pub age: Duration,
@@ -70,6 +70,8 @@ pub struct CopysetView {
     pub leader: Option<ChunkserverId>,
     /// Members that the others can not reach.
     pub out_of_reach: Vec<ChunkserverId>,
+    /// Members of which the others have only just said so.
+    pub suspected: Vec<ChunkserverId>,
     /// Members that are up, but have lost their replica.
     pub missing: Vec<ChunkserverId>,
     /// Members whose replica has failed.
@@ -109,7 +111,7 @@ impl ServerView {
         self.state == ServerState::Up && !self.is_draining && !self.is_maintained
     }
 
-    fn of(server: &Chunkserver, topology: &Topology, now: Instant, now_ms: u64) -> Self {
+    fn of(server: &Chunkserver, host: &str, topology: &Topology, now: Instant, now_ms: u64) -> Self {
         let id = server.id;
         // A new leader goes by the logged silence only when the chunkserver had the time to report to it.
         let is_logged =
@@ -118,7 +120,7 @@ impl ServerView {
             Duration::from_millis(if is_logged { now_ms.saturating_sub(server.silent_since_ms) } else { 0 });
         Self {
             zone: server.zone.clone(),
-            host: server.address.as_deref().map_or("", host_of).to_owned(),
+            host: host.to_owned(),
             state: server_state(server.gone, topology.is_up(id, now)),
             silent_for: topology.silent_for(id, now).max(logged),
             up_for: topology.up_for(id, now),
@@ -156,6 +158,7 @@ impl CopysetView {
             id,
             bytes: topology.bytes_of(id),
             out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
+            suspected: those(&|member| topology.is_suspected(&members, member, now)),
             missing: (copyset.replicas.iter())
                 .filter(|replica| topology.has_lost(id, **replica))
                 .map(|replica| replica.chunkserver())
@@ -186,7 +189,8 @@ impl View {
         Self {
             servers: state
                 .chunkservers()
-                .map(|server| (server.id, ServerView::of(server, topology, now, now_ms)))
+                .zip(state.hosts_by_chunkserver().into_values())
+                .map(|(server, host)| (server.id, ServerView::of(server, host, topology, now, now_ms)))
                 .collect(),
             copysets: state
                 .copysets()
@@ -213,11 +217,6 @@ impl View {
         self.server_is(id, |server| server.state == ServerState::Up)
     }
 
-    /// The zone of each of these chunkservers.
-    pub fn zones(&self, servers: &[ChunkserverId]) -> Vec<&str> {
-        servers.iter().filter_map(|id| Some(self.servers.get(id)?.zone.as_str())).collect()
-    }
-
     /// Whether a member's replica runs, and the others reach it.
     pub fn takes_part(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
         self.is_up(id)
@@ -230,6 +229,7 @@ impl View {
     pub fn is_sound(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
         self.takes_part(copyset, id)
             && !copyset.lagging.contains(&id)
+            && !copyset.suspected.contains(&id)
             && self.server_is(id, |server| !server.is_maintained)
     }
 
@@ -265,11 +265,6 @@ impl View {
 
 fn has_reported(topology: &Topology, id: ChunkserverId) -> bool {
     topology.server(id).is_some_and(|server| server.report.is_some())
-}
-
-/// The host in `host:port`.
-pub fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// The state of a chunkserver.

@@ -44,6 +44,7 @@ impl pb::cluster_server::Cluster for Service {
             election_max_ms: asked.election_max_ms,
             replaces: Some(asked.replaces_store).filter(|store| !store.is_empty()),
             newest_level: Level::new(asked.newest_level),
+            host: who.host.as_ref().map(|host| host.name.to_string()),
         };
         let term = self.term().await?;
         self.serve("cluster.register", async {
@@ -59,6 +60,7 @@ impl pb::cluster_server::Cluster for Service {
             named.into_iter().try_for_each(|id| hosts::check_owner(&term.context, &who, id))?;
             let id = term.cluster.register(asked, caller).await?;
             hosts::claim(&term.context, &who, id).await?;
+            term.cluster.form_copysets().await;
             let (cluster_id, level) =
                 term.context.ledger.peek(|state| (state.cluster().to_owned(), state.level()));
             Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })

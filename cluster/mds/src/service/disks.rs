@@ -59,10 +59,11 @@ impl Service {
 }
 
 fn reply(disks: Disks) -> pb::DisksReply {
-    let disk = |Disk { row, state, replicas, bytes, leads }| pb::DiskState {
+    let disk = |Disk { row, host, state, replicas, bytes, leads }| pb::DiskState {
         id: row.id.get(),
         address: row.address.unwrap_or_default(),
         zone: row.zone,
+        host,
         state: state.name().to_owned(),
         draining: row.draining,
         maintenance_left_ms: row.maintained_until_ms.saturating_sub(unix_ms()),

@@ -2,6 +2,8 @@
 //!
 //! Called by [`MetaState::apply`]. The JSON of [`Decision`] and [`Change`] is part of version 5 of the commands and of the tables.
 
+pub mod hosts;
+
 use super::MetaState;
 use super::record::{Chunkserver, Copyset};
 use super::rows::Key;
@@ -22,7 +24,7 @@ pub enum Reason {
     Drain,
     /// The copyset has too few or too many members.
     Replicas,
-    /// Two members are in one zone.
+    /// Two members are in one zone, or on one host.
     Zone,
     /// A chunkserver is fuller than another.
     Balance,

@@ -71,3 +71,23 @@ async fn a_new_leader_asks_for_all_usage_in_four_parts() {
     assert_eq!(counted(&lab, "spline_mds_usage_pairs_total"), 100);
     lab.mds.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_new_cluster_has_the_newest_level_with_its_first_copysets() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut lab = Lab::start(Config { replicas: 1, copysets: 1, ..config(dir.path()) }).await;
+    let newest_level = spline_types::Level::newest().get();
+    let request = pb::RegisterRequest {
+        address: "127.0.0.1:7001".into(),
+        zone: "z1".into(),
+        store_uuid: "store1".into(),
+        election_max_ms: 1000,
+        newest_level,
+        ..Default::default()
+    };
+    lab.cluster.register(request).await.expect("registers");
+
+    let status = lab.cluster.status(pb::StatusRequest::default()).await.expect("answers").into_inner();
+    assert_eq!((status.level, status.copysets.len()), (newest_level, 1));
+    assert_eq!(status.chunkservers[0].host, "127.0.0.1");
+}

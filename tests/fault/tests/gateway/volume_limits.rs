@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, Receiver};
-use spline_harness::{Cluster, Export, Rig, wait_until};
+use spline_harness::{Cluster, Export, Rig, Shape, wait_until};
 use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ fn allow_limits(cluster: &Cluster) -> anyhow::Result<()> {
 
 #[test]
 fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> {
-    let cluster = Cluster::start()?;
+    let cluster = Cluster::start_as(&Shape { mds_config: "initial_level = 0\n", ..Shape::default() })?;
     cluster.create_volume("disk", "1G")?;
     cluster.create_volume("other", "1G")?;
     let (export, other) = (cluster.export("disk", false)?, cluster.export("other", false)?);

@@ -316,7 +316,8 @@ fn leases_expired() -> anyhow::Result<()> {
         lab.cluster.metadata_server(follower).cont()?;
         let mut sessions = SessionsClient::new(lab.connect(lab.wait_for_successor(old)?)?);
         for volume in lab.clients.volumes() {
-            let request = pb::OpenSessionRequest { volume, gateway: "other".into(), ..Default::default() };
+            let (gateway, newest_level) = ("other".into(), spline_types::Level::newest().get());
+            let request = pb::OpenSessionRequest { volume, gateway, newest_level, ..Default::default() };
             let answer = lab.runtime.block_on(sessions.open(request));
             ensure!(
                 answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition),

@@ -200,7 +200,8 @@ fn deletion(sh: &Shell) -> anyhow::Result<()> {
 
 #[test]
 fn a_cluster_below_the_level_names_the_remedy() -> anyhow::Result<()> {
-    let sh = Shell(Cluster::start_as(&Shape { copysets: Some(1), ..Shape::default() })?);
+    let shape = Shape { copysets: Some(1), mds_config: "initial_level = 0\n", ..Shape::default() };
+    let sh = Shell(Cluster::start_as(&shape)?);
     sh.script("spline volume create vm1 1M; echo data > in")?;
     for line in ["snap create vm1@a", "clone vm1 vm2", "volume save vm1 out", "volume load in vm2"] {
         sh.refuses(line, 1, "spline cluster upgrade")?;

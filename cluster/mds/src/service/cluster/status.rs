@@ -26,11 +26,12 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
 }
 
 fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
-    let ServerStatus { row, state, report, silent_for, share, drain, maintained_for } = server;
+    let ServerStatus { row, host, state, report, silent_for, share, drain, maintained_for } = server;
     pb::ChunkserverStatus {
         id: row.id.get(),
         address: row.address.unwrap_or_default(),
         zone: row.zone,
+        host,
         state: state.name().to_owned(),
         last_heartbeat_ms: millis(silent_for),
         capacity_bytes: report.capacity,

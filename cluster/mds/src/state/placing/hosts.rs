@@ -1,0 +1,47 @@
+//! On which host each chunkserver runs. This follows from the register of hosts and the addresses, and is not stored.
+
+use crate::state::MetaState;
+use crate::state::record::Chunkserver;
+use spline_types::ChunkserverId;
+use std::collections::BTreeMap;
+
+impl Chunkserver {
+    /// The host in its address, if it has an address.
+    pub fn address_host(&self) -> Option<&str> {
+        self.address.as_deref().map(host_of)
+    }
+}
+
+impl MetaState {
+    /// The name in the certificate of a chunkserver's host, if the cluster has seen one.
+    pub fn host_name(&self, id: ChunkserverId) -> Option<&str> {
+        self.register().owners.get(&id.get()).map(|name| name.as_str())
+    }
+
+    /// The host of each chunkserver: its [name](Self::host_name), else that of another one with the same IP address, else that address.
+    /// Empty if there is none of these.
+    pub fn hosts_by_chunkserver(&self) -> BTreeMap<ChunkserverId, &str> {
+        let living = self.chunkservers().filter(|server| !server.gone);
+        let names: BTreeMap<&str, &str> =
+            living.filter_map(|server| Some((server.address_host()?, self.host_name(server.id)?))).collect();
+
+        let hosts = self.chunkservers().map(|server| {
+            let by_address = server.address_host().map(|host| names.get(host).copied().unwrap_or(host));
+            (server.id, self.host_name(server.id).or(by_address).unwrap_or_default())
+        });
+        hosts.collect()
+    }
+}
+
+/// The host in `host:port`.
+pub fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+#[cfg(test)]
+impl MetaState {
+    /// Says that a chunkserver has shown the certificate of this host.
+    pub(crate) fn set_owner(&mut self, id: u32, host: &str) {
+        self.register.owners.insert(id, host.parse().expect("a host name"));
+    }
+}
