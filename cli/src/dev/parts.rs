@@ -75,7 +75,7 @@ impl Parts {
         let mut registry = Registry::default();
         let mut settings = spline_worker::Config {
             mds: vec![state.mds.to_string()],
-            listen: anywhere,
+            listen: Some(anywhere),
             advertise: None,
             ..spline_process::config::load(dir.worker_config().as_deref())?
         };
