@@ -44,7 +44,7 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 pub fn run(wanted: &args::Dev, output: Output) -> anyhow::Result<()> {
     let began = Instant::now();
     let dir = DevDir::open(&wanted.dir, wanted.fresh)?;
-    spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=warn")?;
+    spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=error")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let parts = runtime.block_on(Parts::start(&dir, wanted.copysets))?;
     // Until here a signal ends the process at once. That does no harm, because nobody is served yet and all parts survive a crash.
