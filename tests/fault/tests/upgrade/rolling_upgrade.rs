@@ -127,6 +127,10 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
 
 #[test]
 fn a_cluster_is_upgraded_server_by_server_and_back() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_as(&Shape { metadata_servers: Some(3), ..Shape::default() })?;
+    let mut cluster = Cluster::start_as(&Shape {
+        metadata_servers: Some(3),
+        mds_config: "initial_level = 0\n",
+        ..Shape::default()
+    })?;
     rolls_on_and_back(&mut cluster).with_context(|| cluster.logs())
 }
