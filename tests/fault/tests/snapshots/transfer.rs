@@ -1,5 +1,6 @@
 //! `spline volume save` and `load` with raw images. qemu-img judges the content, through an export.
 
+mod containers;
 mod diffs;
 
 use crate::commands::{Shell, is_refusal};
@@ -50,7 +51,9 @@ fn raw_images_come_back_as_they_were() -> anyhow::Result<()> {
     let sh = Shell(stage::start()?);
     // Data across the border of two chunks, written zeros, holes, and an odd end.
     sh.script("truncate -s 15M in; { head -c 2M /dev/urandom; head -c 3M /dev/zero; } >> in; truncate -s 36M in; printf end >> in")?;
-    [files, pipes, large_and_sparse, refusals].iter().try_for_each(|step| step(&sh))
+    [files, pipes, large_and_sparse, refusals, containers::loads, containers::saves, habits]
+        .iter()
+        .try_for_each(|step| step(&sh))
 }
 
 fn files(sh: &Shell) -> anyhow::Result<()> {
@@ -145,6 +148,27 @@ fn refusals(sh: &Shell) -> anyhow::Result<()> {
     assert_eq!(sh.names("volume ls")?, before);
     sh.script("test ! -e new; test ! -e *.partial; spline volume load image new --format raw")?;
     compare(sh, "new", "image")
+}
+
+/// What people type because other tools take it.
+fn habits(sh: &Shell) -> anyhow::Result<()> {
+    let said =
+        sh.script("spline volume create pool/a --size 2M 2>&1; spline volume create pool/b 1M 2>&1")?;
+    assert_eq!(said.matches("there are no pools").count(), 1, "{said}");
+    sh.json("snap create pool/a@x")?;
+    assert_eq!(sh.json("volume resize pool/a +3M")?["size_bytes"], 5 << 20);
+    sh.refuses("volume resize pool/a -1M", 2, "can not shrink")?;
+    sh.refuses("volume resize pool/a +15E", 1, "64 TiB")?;
+    for _ in 0..2 {
+        assert_eq!(sh.json("clone pool/a@x larger --size +4M")?["volume"]["size_bytes"], 6 << 20);
+    }
+    ensure!(sh.json("status")?["chunkservers"].is_array());
+    assert_eq!(sh.script("spline version")?, sh.script("spline --version")?);
+
+    let said =
+        sh.script("printf 'a?\\n# b\\nc /dev/sda\\n' > tab; spline nbd map-all --tab tab 2>&1 || echo $?")?;
+    ensure!(said.contains("line 1") && said.contains("line 3") && said.ends_with("\n1\n"), "{said}");
+    Ok(())
 }
 
 #[test]

@@ -1,0 +1,60 @@
+//! Archives and images of other formats are refused, and the command in the refusal is run with the real tools.
+
+use crate::commands::Shell;
+use anyhow::{Context, ensure};
+
+/// Runs a line that must be refused. Returns the command that it recommends.
+fn recommended(sh: &Shell, line: &str, status: u8) -> anyhow::Result<String> {
+    let said = sh.script(&format!("{line} 2>&1 || echo \"status=$?\""))?;
+    let said =
+        said.strip_suffix(&format!("\nstatus={status}\n")).with_context(|| format!("{line}: {said}"))?;
+    let command = said.split_once("); ").and_then(|(_, remedy)| remedy.split_once(": "));
+    Ok(command.with_context(|| said.to_owned())?.1.to_owned())
+}
+
+pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
+    sh.script(
+        "head -c 4K /dev/urandom > d.raw; truncate -s 1M d.raw; echo notes > README; cp d.raw \"it's a.img\"",
+    )?;
+    let vhd = "qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on d.raw fixed";
+    let ova = "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized d.raw d.vmdk; tar -cf a.ova README d.vmdk";
+    let cases = [
+        ("tar -czf 'a: b.tgz' README \"it's a.img\"", "'a: b.tgz'"),
+        ("tar -cSf sparse --format pax d.raw", "sparse"),
+        (ova, "a.ova"),
+        ("qemu-img convert -f raw -O qcow2 d.raw q; gzip q", "q.gz"),
+        // The command must not write over its input.
+        ("gzip -dc q.gz > c4.raw", "c4.raw"),
+        (vhd, "fixed"),
+        ("", "- < <(cat fixed)"),
+        ("", "- < <(cat sparse)"),
+    ];
+    for (number, (make, input)) in cases.into_iter().enumerate() {
+        sh.script(make)?;
+        let command = recommended(sh, &format!("spline volume load {input} c{number}"), 1)?;
+        let command = command.replace("...", &format!("cat {input}"));
+        sh.script(&format!("{command}; spline volume save c{number} - | cmp - d.raw")).context(command)?;
+    }
+
+    sh.script("echo '<!DOCTYPE html><title>404</title>' > page.img")?;
+    sh.refuses("volume load page.img page", 1, "web page")?;
+    let said = sh.script("spline nbd export \"file:$PWD/c4.raw\" --gateway none 2>&1 || true")?;
+    ensure!(said.contains("looks like a qcow2 image"), "{said}");
+    Ok(())
+}
+
+pub(super) fn saves(sh: &Shell) -> anyhow::Result<()> {
+    for (file, check) in [
+        ("'x y.qcow2'", "qemu-img compare -f qcow2 -F raw 'x y.qcow2' d.raw"),
+        ("x.img.GZ", "gzip -dc x.img.GZ | cmp - d.raw"),
+        ("x.tgz", "tar -xzOf x.tgz | cmp - d.raw"),
+    ] {
+        let command = recommended(sh, &format!("spline volume save c0 {file}"), 2)?;
+        sh.script(&format!("test ! -e {file}; test ! -e *.partial; {command}; {check}")).context(command)?;
+    }
+    for line in ["x.vmdk --format raw 2>&1", "- 2>&1 > x.vmdk"] {
+        let said = sh.script(&format!("spline volume save c0 {line}; cmp x.vmdk d.raw"))?;
+        ensure!(said.contains("the name is that of a VMDK image"), "{said}");
+    }
+    Ok(())
+}
