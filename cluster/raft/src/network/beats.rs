@@ -59,11 +59,13 @@ pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
     }
 }
 
-/// Sends an empty message that `peer` must answer. A peer that does not answer counts as lost within seconds.
+/// Sends an empty message that `peer` must answer. A peer that is silent for `limit` counts as lost.
 pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
     if let Ok(link) = peer.link().await {
         // The answer has no content, because no heartbeats were sent.
-        let _ = link.call(To::default(), Request::Beats(Vec::new(), Lease::Half), limit).await;
+        if link.call(To::default(), Request::Beats(Vec::new(), Lease::Half), limit).await.is_err() {
+            peer.note_silence(&link);
+        }
     }
 }
 

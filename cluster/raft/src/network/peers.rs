@@ -184,6 +184,14 @@ impl Peer {
         }
     }
 
+    /// Notes that a request which needs no disk went unanswered. Other answers prove that the peer is only busy.
+    pub(crate) fn note_silence(&self, link: &Link) {
+        let silence = link.silent_for();
+        if !silence.is_zero() {
+            self.presence.missed(silence, "it does not answer");
+        }
+    }
+
     /// Which peer this is.
     pub(crate) fn host(&self) -> HostId {
         self.presence.host()
