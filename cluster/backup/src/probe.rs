@@ -54,11 +54,6 @@ impl Store {
         Ok(probed)
     }
 
-    /// Like [`Self::probe`], but the store must take writes.
-    pub async fn test(&self) -> Result<()> {
-        self.probe().await?.read_only.map_or(Ok(()), |cause| Err(Error::ReadOnly(cause)))
-    }
-
     /// Adds the names of those that were written. They look like real keys, which a file system might shorten or spell otherwise.
     async fn write_test_objects(&self, folder: &str, names: &mut Vec<String>) -> Result<()> {
         for (number, length) in (1u8..).zip(LENGTHS) {

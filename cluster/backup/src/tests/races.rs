@@ -161,17 +161,50 @@ async fn a_base_is_deleted_and_swept_at_each_step_of_a_backup() {
     .await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_base_is_deleted_without_a_mark_at_each_step_of_a_backup() {
-    let (world, base, next) = two_snapshots().await;
-    world.state().no_room_for = Some("/x/");
-    let delete = async |_: &World, store: &Store| match store.delete(&base.backup()).await {
+/// Deletes and sweeps on a store that has no room for the mark.
+async fn remove_unmarked(store: &Store, snapshot: &Volume) {
+    match store.delete(&snapshot.backup()).await {
         Ok(_) | Err(Error::Full(_)) => drop(excuse(sweep(store).await)),
         Err(error) => panic!("{error}"),
-    };
-    let back_up = async |_: &World, store: &Store| drop(next.attempt(store, 1).await.unwrap());
-    interleave(&world, &back_up, &delete).await;
-    interleave(&world, &delete, &back_up).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_pins_its_base_at_each_step_of_a_deletion_without_a_mark() {
+    /// A survey, the pin, and the base's manifest.
+    const UNTIL_BASE_IS_OPEN: usize = 6 + 2 + 4 + 1;
+    let (start, base, next) = two_snapshots().await;
+    start.state().no_room_for = Some("/x/");
+    for requests in 0.. {
+        let world = start.copy();
+        let ((a, a_gate), (b, b_gate)) = (world.stopping(requests), world.stopping(UNTIL_BASE_IS_OPEN));
+        let (mut deletion, mut backup) = (pin!(remove_unmarked(&a, &base)), pin!(next.attempt(&b, 1)));
+        if timeout(LONG, &mut deletion).await.is_ok() {
+            break;
+        }
+        timeout(LONG, &mut backup).await.unwrap_err();
+        let is_pinned = !world.keys("p/").is_empty();
+
+        a_gate.close();
+        deletion.await;
+        assert_eq!(world.keys("b/").len(), usize::from(is_pinned), "{requests}");
+        b_gate.close();
+        backup.await.unwrap();
+    }
+}
+
+mod soak {
+    use super::{Store, World, interleave, remove_unmarked, two_snapshots};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_base_is_deleted_without_a_mark_at_each_step_of_a_backup() {
+        let (world, base, next) = two_snapshots().await;
+        world.state().no_room_for = Some("/x/");
+        let delete = async |_: &World, store: &Store| remove_unmarked(store, &base).await;
+        let back_up = async |_: &World, store: &Store| drop(next.attempt(store, 1).await.unwrap());
+        interleave(&world, &back_up, &delete).await;
+        interleave(&world, &delete, &back_up).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
