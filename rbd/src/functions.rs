@@ -17,6 +17,10 @@ pub(crate) const LOCK_EXCLUSIVE: c_int = 0;
 pub(crate) const ZERO_THICK: c_int = 1;
 /// `RBD_FEATURE_EXCLUSIVE_LOCK`.
 pub(crate) const FEATURE_EXCLUSIVE_LOCK: u64 = 1 << 2;
+/// `RBD_FEATURE_FAST_DIFF`.
+pub(crate) const FEATURE_FAST_DIFF: u64 = 1 << 4;
+/// `RBD_FLAG_FAST_DIFF_INVALID`.
+pub(crate) const FLAG_FAST_DIFF_INVALID: u64 = 1 << 1;
 
 /// `rbd_image_watcher_t`.
 #[repr(C)]
@@ -87,6 +91,8 @@ functions! {
     rbd_close: fn(Handle) -> c_int;
     rbd_get_size: fn(Handle, *mut u64) -> c_int;
     rbd_get_features: fn(Handle, *mut u64) -> c_int;
+    rbd_get_flags: fn(Handle, *mut u64) -> c_int;
+    rbd_get_overlap: fn(Handle, *mut u64) -> c_int;
     rbd_get_id: fn(Handle, *mut c_char, size_t) -> c_int;
     rbd_get_name: fn(Handle, *mut c_char, *mut size_t) -> c_int;
     rbd_lock_acquire: fn(Handle, c_int) -> c_int;

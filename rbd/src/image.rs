@@ -1,6 +1,7 @@
 //! An open image: its properties, its lock, and requests to it.
 #![allow(unsafe_code)]
 
+mod extents;
 mod notes;
 
 use crate::client::Client;
@@ -10,7 +11,7 @@ use crate::functions::{
 use crate::{Errno, RbdError, checked, errno_of, library, text};
 use libc::{c_char, c_int, c_void, iovec, size_t};
 use rustix::event::{EventfdFlags, eventfd};
-use spline_types::{ByteRange, Extent};
+use spline_types::ByteRange;
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr;
@@ -289,7 +290,7 @@ impl Image {
         let list = &options[..usize::try_from(count).unwrap_or(0)];
         // SAFETY: names and values are texts that end with a zero.
         let is_on = |option: &RawOption| unsafe {
-            CStr::from_ptr(option.name) == c"rbd_cache" && CStr::from_ptr(option.value) == c"true"
+            CStr::from_ptr(option.name) == c"rbd_cache" && !is_false(CStr::from_ptr(option.value))
         };
         let is_cached = list.iter().any(is_on);
         // SAFETY: they came from the call above.
@@ -330,34 +331,6 @@ impl Image {
         // SAFETY: the texts outlive the call.
         let set = unsafe { (self.functions.rbd_metadata_set)(self.image, key.as_ptr(), value.as_ptr()) };
         checked("rbd_metadata_set", set.into()).map(drop)
-    }
-
-    /// The allocation of a range, from its start, in steps of whole objects. At most `most` extents, which may cover less than the range.
-    ///
-    /// # Errors
-    /// If the range is outside of the image, or can not be looked at.
-    pub fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, RbdError> {
-        let mut found = Found { at: range.offset(), most, list: Vec::new() };
-        let argument = (&raw mut found).cast();
-        // SAFETY: `found` outlives the call, which calls `on_extent` on this thread only.
-        let got = unsafe {
-            let (from, length) = (range.offset(), range.length());
-            (self.functions.rbd_diff_iterate2)(
-                self.image,
-                ptr::null(),
-                from,
-                length,
-                1,
-                1,
-                on_extent,
-                argument,
-            )
-        };
-        if found.list.len() < most {
-            checked("rbd_diff_iterate2", got.into())?;
-            found.hole_until(range.end());
-        }
-        Ok(found.list)
     }
 
     /// Starts to read from byte `from` on, as much as `memory` holds. `done` is called on a thread of the
@@ -461,6 +434,12 @@ impl Drop for Image {
     }
 }
 
+/// Ceph lists an option as it was typed, and takes `True` or `1` for true. What is not certainly false counts as true, because a
+/// needless flush loses nothing.
+fn is_false(value: &CStr) -> bool {
+    value.to_bytes().eq_ignore_ascii_case(b"false") || value == c"0"
+}
+
 fn until_zero(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
@@ -490,33 +469,13 @@ fn tell_event(event: BorrowedFd<'_>) {
     let _ = rustix::io::write(event, &1u64.to_ne_bytes());
 }
 
-/// The extents of a range that have been found.
-struct Found {
-    /// Where the next one begins.
-    at: u64,
-    most: usize,
-    list: Vec<Extent>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Found {
-    /// The library reports no holes.
-    fn hole_until(&mut self, end: u64) {
-        self.push(end, true);
+    #[test]
+    fn a_cache_is_off_only_if_its_option_says_false() {
+        assert_eq!([c"false", c"False", c"FALSE", c"0"].map(is_false), [true; 4]);
+        assert_eq!([c"true", c"True", c"1", c"2", c"yes"].map(is_false), [false; 5]);
     }
-
-    fn push(&mut self, end: u64, hole: bool) {
-        if end > self.at && self.list.len() < self.most {
-            Extent::push_merged(&mut self.list, Extent { length: end - self.at, hole, zero: hole });
-            self.at = end;
-        }
-    }
-}
-
-unsafe extern "C" fn on_extent(offset: u64, length: size_t, exists: c_int, argument: *mut c_void) -> c_int {
-    // SAFETY: `extents` waits for the library meanwhile.
-    let found = unsafe { &mut *argument.cast::<Found>() };
-    found.hole_until(offset);
-    found.push(offset + length as u64, exists == 0);
-    // An error ends the search.
-    if found.list.len() < found.most { 0 } else { -libc::ECANCELED }
 }

@@ -143,7 +143,7 @@ fn cancelled(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     for name in ["plain", "cached"] {
         let source = rig.serve(name, EXPORT_BYTES)?;
         if name == "cached" {
-            ceph(rig)?.rbd(&["config", "image", "set", name, "rbd_cache", "true"]).run()?;
+            ceph(rig)?.rbd(&["config", "image", "set", name, "rbd_cache", "True"]).run()?;
         }
         let mut waiting = destination.nbd(&source.volume, MIGRATE)?;
         for byte in 0..3 {
