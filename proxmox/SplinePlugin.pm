@@ -122,9 +122,14 @@ my sub configs ($node) {
 # Those configs that have a disk. The id in its name is not enough: any VM may use it.
 my sub users ($configs, $volid) { return grep { /^\w+: *(?:.*=)?\Q$volid\E(?:,|\s*$)/m } values %$configs }
 
-my sub is_migrating ($volid) {
-    my @nodes = grep { -d "$NODES_DIR/$_/qemu-server" } entries($NODES_DIR);
-    return any { /^lock: *migrate$/m } map { users(configs($_), $volid) } @nodes;
+my sub all_configs () { return { map { configs($_)->%* } grep { -d "$NODES_DIR/$_/qemu-server" } entries($NODES_DIR) } }
+
+my sub is_migrating ($volid) { return any { /^lock: *migrate$/m } users(all_configs(), $volid) }
+
+# Whether a disk was made for a VM that migrates with its local disks. No config names it until the VM has arrived.
+my sub is_arriving ($volid, $vmid) {
+    my $configs = all_configs();
+    return !users($configs, $volid) && ($configs->{$vmid} // '') =~ /^lock: *migrate$/m;
 }
 
 # Waits until a volume is 'open' on some node, or 'closed'. Returns whether it is.
@@ -164,7 +169,7 @@ my sub follow_vms ($scfg, $storeid) {
             $action = 'take-over' if $waits;
         } elsif (!$export->{clients} && !exists $here->{$vmid}) {
             # A new disk of a VM of this node is filled before its config names it.
-            $action = 'stop' if !$waits || !is_migrating($volid);
+            $action = 'stop' if !($waits ? is_migrating($volid) : is_arriving($volid, $vmid));
         }
         next if !$action;
         eval { spline($scfg, ['export', $action, $content], timeout => $POLL_SECONDS); 1 } or warn $@;

@@ -216,4 +216,18 @@ subtest 'a running VM moves' => sub {
     stop($back);
 };
 
+subtest 'a running VM brings its local disk' => sub {
+    my @config = ('scsi0: local:vm-700-disk-0,size=1M');
+    configure('a', 700, @config, 'lock: migrate');
+    on('b');
+    my $disk = alloc(700);
+    activate($disk);
+    poll();
+    is(state_of("vms/$disk"), 'serving', 'the export waits for QEMU');
+
+    configure('a', 700, @config);
+    poll();
+    is(state_of("vms/$disk"), 'none', 'the migration has failed');
+};
+
 done_testing();
