@@ -38,7 +38,7 @@ pub enum LibvirtCommand {
     /// Wait until a domain has arrived on this host, then take its volumes over. The hook starts this
     #[command(after_help = "Example:\n  spline libvirt follow web disk0 disk1")]
     Follow {
-        /// The domain
+        /// The domain, best by its UUID: virsh takes a number for the id of a domain
         domain: String,
         /// Its volumes
         #[arg(required = true)]
@@ -92,7 +92,7 @@ impl Hook {
             "migrate" => Ok(std::fs::write(self.file("incoming")?, &self.domain)?),
             "restore" => self.take_note().map(drop),
             "prepare" => self.prepare(&disks),
-            "started" | "reconnect" => self.follow(&disks),
+            "started" | "reconnect" => self.follow(&xml, &disks),
             "release" => self.release(&disks),
             _ => Ok(()),
         }
@@ -134,14 +134,23 @@ impl Hook {
         Ok(())
     }
 
-    fn follow(&self, disks: &[Disk]) -> anyhow::Result<()> {
+    fn follow(&self, xml: &str, disks: &[Disk]) -> anyhow::Result<()> {
         let is_incoming =
             |disk: &&Disk| status::turn_path(self.runtime_dir(), disk.kind, &disk.volume).exists();
         let incoming: Vec<_> = disks.iter().filter(is_incoming).map(|disk| disk.volume.as_str()).collect();
         if incoming.is_empty() {
             return Ok(());
         }
-        follow::spawn(&self.domain, &incoming, &self.at, self.runtime_dir(), &self.file("log")?)
+
+        // virsh takes a name such as `101` for the id of another domain, which may run already.
+        let uuid = tags::of(xml)?.into_iter().find(|tag| tag.path == ["domain", "uuid"]).map(|tag| tag.text);
+        follow::spawn(
+            uuid.unwrap_or(&self.domain),
+            &incoming,
+            &self.at,
+            self.runtime_dir(),
+            &self.file("log")?,
+        )
     }
 
     /// Stops all exports that it can, and returns the first error.

@@ -1,6 +1,6 @@
 //! Finds the elements of an XML document that libvirt has formatted.
 //!
-//! Called by `disks`. Pure. libvirt has checked the document, writes no DTD, and escapes `<` and `>` in attributes. Must not know what
+//! Called by the hook and by `disks`. Pure. libvirt has checked the document, writes no DTD, and escapes `<` and `>` in attributes. Must not know what
 //! the elements mean.
 
 use anyhow::Context;
@@ -16,6 +16,8 @@ pub(super) struct Tag<'a> {
     /// The names of its ancestors, and its own.
     pub(super) path: Vec<&'a str>,
     attributes: &'a str,
+    /// What follows up to the next tag, with its entities.
+    pub(super) text: &'a str,
 }
 
 impl Tag<'_> {
@@ -50,7 +52,8 @@ pub(super) fn of(mut xml: &str) -> anyhow::Result<Vec<Tag<'_>>> {
         if !tag.starts_with('/') {
             let (name, attributes) = tag.split_once([' ', '\n', '\t', '/']).unwrap_or((tag, ""));
             path.push(name);
-            tags.push(Tag { path: path.clone(), attributes });
+            let text = rest.split_once('<').map_or(rest, |(text, _)| text).trim();
+            tags.push(Tag { path: path.clone(), attributes, text });
         }
         if tag.starts_with('/') || tag.ends_with('/') {
             path.pop();

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const HOOK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../libvirt/hook");
+/// virsh knows the domain only by its UUID. Anything else finds another domain, as a name does that is also an id.
 const DEFINE: &str = r#"
-printf '#!/bin/sh\ncd %s; cat state; echo >>asked\n' "$PWD" >virsh
+printf '#!/bin/sh\ncd %s; case "$*" in *" $(cat uuid)") cat state;; *) echo "running (booted)";; esac; echo >>asked\n' "$PWD" >virsh
 chmod +x virsh
 echo 'paused (migrating)' >state
-echo "<domain><devices>$(spline vhost xml $ROOT --hook)$(spline nbd xml $DATA --hook)</devices></domain>" >web.xml
+echo 4dea22b3-1d52-48f3-a516-782e98ab3fa0 >uuid
+echo "<domain><uuid>$(cat uuid)</uuid><devices>$(spline vhost xml $ROOT --hook)$(spline nbd xml $DATA --hook)</devices></domain>" >web.xml
 "#;
 
 /// A host with a domain whose disks are the volumes `$ROOT` and `$DATA`. Dropping it stops their exports.
