@@ -156,12 +156,10 @@ pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
             is_whole && (payload == 0 || payload == range.length() as usize)
         }
         ChunkOp::Changes => view.snapshot && payload == size_of::<u64>(),
-        ChunkOp::Read
-        | ChunkOp::WriteZeroes
-        | ChunkOp::Discard
-        | ChunkOp::Status
-        | ChunkOp::Peek
-        | ChunkOp::Cover => payload == 0,
+        ChunkOp::Read | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Status | ChunkOp::Cover => {
+            payload == 0
+        }
+        ChunkOp::Peek => payload == 0 || range.length() == 0,
     }
 }
 

@@ -10,8 +10,9 @@ pub mod viewing;
 
 use crate::command::{Command, decode_answer, fits};
 use crate::fence::FenceTable;
-use crate::mend::{self, Progress};
+use crate::mend::{self, Hashes, Progress, Unmended};
 use crate::state_machine::Shared;
+use crate::store::map::Parts;
 use crate::store::threads::may_wait;
 use crate::store::{MapId, Patience, Reservation, StoreError};
 use crate::successor::Asked;
@@ -182,6 +183,11 @@ impl Copyset {
         let _bytes = self.server.admit(carried)?;
         match command.op {
             ChunkOp::Read | ChunkOp::Status | ChunkOp::Cover => self.read(command).await,
+            ChunkOp::Peek if !payload.is_empty() => {
+                let parts = Parts::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
+                let hashes = Box::pin(self.hashes(mend::peeked(&command), parts)).await;
+                Ok(Outcome::Data(hashes.map_err(fault_of_store)?.encode()))
+            }
             ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == mend::ASK_DIGEST => {
                 let looked = self
                     .look(mend::peeked(&command))
@@ -192,8 +198,7 @@ impl Copyset {
             ChunkOp::Peek if command.range.length() == 0 => {
                 Ok(Outcome::Data(Progress::of(&self.shared, &self.group.status()).encode()))
             }
-            // The peer that asked checks the data against its own checksum, or by how far this replica has
-            // applied the log.
+            // The peer that asked checks the data by how far this replica has applied the log.
             ChunkOp::Peek => {
                 let read = Box::pin(mend::read(&self.shared, mend::peeked(&command), command.range)).await;
                 read.map_err(fault_of_store)?.map(Outcome::Data).ok_or(Fault::Invalid(Invalid::Gone))
@@ -212,8 +217,27 @@ impl Copyset {
         looked.ok().flatten()
     }
 
+    /// As [`Hashes::here`].
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn hashes(&self, chunk: MapId, parts: Parts) -> Result<Hashes, StoreError> {
+        Hashes::here(&self.shared, &self.group, chunk, parts).await
+    }
+
+    /// As [`Hashes::there`].
+    ///
+    /// # Errors
+    /// If the peer tells none.
+    pub async fn hashes_of(&self, peer: NodeId, chunk: MapId, parts: Parts) -> Result<Hashes, Fault> {
+        Hashes::there(&self.shared, &self.server, peer, chunk, parts).await
+    }
+
     /// As [`mend::mend`].
-    pub async fn mend(&self, chunk: MapId, block: u32) -> bool {
+    ///
+    /// # Errors
+    /// If the block is still damaged.
+    pub async fn mend(&self, chunk: MapId, block: u32) -> Result<(), Unmended> {
         mend::mend(&self.shared, &self.group, &self.server, chunk, block).await
     }
 
@@ -330,10 +354,12 @@ impl Copyset {
         let mut outcome = self.read_here(command).await;
         for _ in 0..MENDS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
-            if !Box::pin(self.mend(chunk, block)).await {
-                break;
+            match Box::pin(self.mend(chunk, block)).await {
+                Ok(()) => outcome = self.read_here(command).await,
+                // A replica that lags could not lead in place of this one, and the data may not be lost.
+                Err(Unmended::NotYet) => return Ok(Err(Fault::Unavailable(Unavailable::Overloaded))),
+                Err(Unmended::NoSource) => break,
             }
-            outcome = self.read_here(command).await;
         }
         outcome
     }

@@ -3,38 +3,48 @@
 //! The copyset calls this when a read finds damage, and at its start for chunks of which a slab is missing. Must
 //! not know: who reads, what a session is.
 //!
-//! If the checksum of a block is known, only that block is requested, however far the peer has applied the log.
-//! This replica computed the checksum when it applied the last write of the block, so data that matches it is
-//! the result of that write (`replicas_identical`).
-//!
-//! Nothing is known of a block if it was damaged when a part of it was written, or if its slab is missing. Such
-//! a block is taken from a peer that is in the same state as this replica:
+//! A matching checksum does not prove that a peer has the right version of a block: all versions of a block that ends
+//! with its own crc32c have the same one. So a block is taken only from a peer that is in the same state as this replica
+//! (`replicas_identical`):
 //! - before the peer is asked, it has applied every entry that this replica had begun to apply;
 //! - when it has answered, it has begun no entry that this replica has not applied;
 //! - meanwhile no part of the block was written here.
 //!
+//! The checksum is a second test. It is not known if the block was damaged when a part of it was written, or if its slab is
+//! missing.
+//!
 //! A map that snapshots keep is mended from the peer's map with the same key. Where another map of the chunk has the same bytes
 //! already, its slot is shared again, so that a lost slab comes back in the space that it had.
+
+mod hashes;
+
+pub use hashes::Hashes;
 
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
 use crate::store::checksum::crc32c;
 use crate::store::{Chunk, MapId, Patience, StoreError, Visit};
 use bytes::{Buf, BufMut, Bytes};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use spline_raft::{Group, GroupStatus, NodeId};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, FenceTag, Seq, View, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq, Unavailable, View,
+    VolumeId,
 };
 use spline_wire::chunk::{Reply, encode_request};
 use spline_wire::{Caller, Kind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Longest wait for one peer, and for one of the two replicas to catch up with the other. Damage is rare, so
 /// each request makes a new connection.
 const PEEK_LIMIT: Duration = Duration::from_secs(1);
+/// Longest wait while other blocks of the copyset are mended.
+const TURN_LIMIT: Duration = Duration::from_secs(5);
 /// How often to check whether a replica has caught up with the other.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// Bytes that are requested at once if no checksums are known.
@@ -43,6 +53,15 @@ const PIECE_BYTES: u32 = 1 << 20;
 const REPLAY_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Pause before lost chunks that no peer could provide are tried again.
 const LOST_RETRY: Duration = Duration::from_secs(2);
+
+/// Why a block is still damaged.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Unmended {
+    /// No peer that answers has the block, or the disk here has failed.
+    NoSource,
+    /// A peer may have it once one of the two has caught up with the other.
+    NotYet,
+}
 
 /// How far a replica has applied the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,7 +154,7 @@ impl Progress {
         // While the log is applied again, chunks may be newer than the last applied entry.
         let is_replaying = applied < replay_until && applied < end;
         let begun =
-            if is_replaying { replay_until } else { shared.begun.load(Ordering::Acquire).max(applied) };
+            shared.begun.load(Ordering::Acquire).max(if is_replaying { replay_until } else { applied });
         Self { applied, begun }
     }
 
@@ -153,34 +172,26 @@ impl Progress {
     }
 }
 
-/// Mends a block of `chunk`, and other blocks of the chunk that can be mended in the same way. Returns whether
-/// the block is sound.
-pub async fn mend(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: MapId, block: u32) -> bool {
-    let _turn = shared.mending.lock().await;
-    let Some(chunk) = shared.store.visit(id).map(Arc::new) else { return false };
-    // The voters include this replica, which has nothing to offer.
-    for peer in group.status().voters {
-        let Some(caller) = server.caller(peer) else { continue };
-        let source = Peer { caller, shared, group, chunk: &chunk };
-        let mended = match source.is_unknown(block).await {
-            Ok(true) => source.fill(block).await,
-            Ok(false) => source.match_checksum(block).await,
-            Err(error) => Err(error),
-        };
-        match mended {
-            Ok(0) => {}
-            Ok(blocks) => {
-                shared.metrics.mended.inc_by(blocks as u64);
-                tracing::warn!(copyset = %shared.copyset, chunk = %id, block, blocks, from = %peer, "damaged blocks were mended");
-                return true;
-            }
-            Err(error) => {
-                tracing::error!(copyset = %shared.copyset, chunk = %id, block, %error, "could not mend a damaged block");
-                return false;
-            }
-        }
-    }
-    false
+/// Mends a block of a chunk, and other blocks of the chunk that can be mended in the same way.
+///
+/// # Errors
+/// If the block is still damaged.
+pub async fn mend(
+    shared: &Arc<Shared>,
+    group: &Group,
+    server: &ServerState,
+    id: MapId,
+    block: u32,
+) -> Result<(), Unmended> {
+    let _turn =
+        tokio::time::timeout(TURN_LIMIT, shared.mending.lock()).await.map_err(|_| Unmended::NotYet)?;
+    let Some(chunk) = shared.store.visit(id).map(Arc::new) else { return Ok(()) };
+
+    let damage = Damage { shared, group, chunk, block };
+    damage.mend(server).await.unwrap_or_else(|error| {
+        tracing::error!(copyset = %shared.copyset, chunk = %id, block, %error, "could not mend a damaged block");
+        Err(Unmended::NoSource)
+    })
 }
 
 /// Restores the chunks of which a slab was missing at the start, one chunk of the server at a time. Ends after the
@@ -227,7 +238,7 @@ async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, i
         let read = move |shared: &Shared| shared.store.read(id, range, Patience::Blocking).map(drop);
         while let Err(error) = within(shared, read).await {
             let StoreError::Corrupt { block, .. } = error else { return false };
-            if !mend(shared, group, server, id, block).await {
+            if mend(shared, group, server, id, block).await.is_err() {
                 return false;
             }
         }
@@ -235,84 +246,114 @@ async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, i
     true
 }
 
-/// A peer from which blocks of a chunk are requested.
-struct Peer<'a> {
-    caller: Caller,
+/// A damaged block of this replica.
+struct Damage<'a> {
     shared: &'a Arc<Shared>,
     group: &'a Group,
-    chunk: &'a Arc<Visit>,
+    chunk: Arc<Visit>,
+    block: u32,
 }
 
-impl Peer<'_> {
-    /// Whether no checksum tells what the block here should contain.
-    async fn is_unknown(&self, block: u32) -> Result<bool, StoreError> {
-        let chunk = Arc::clone(self.chunk);
-        within(self.shared, move |_| chunk.is_unknown(block)).await
-    }
+impl Damage<'_> {
+    /// Asks all peers at once, so that one that lags or hangs delays nothing.
+    async fn mend(&self, server: &ServerState) -> Result<Result<(), Unmended>, StoreError> {
+        let block = self.block;
+        let watch = move |_: &Shared, chunk: &Chunk| {
+            chunk.watch(block);
+            chunk.is_unknown(block)
+        };
+        let is_unknown = self.on_chunk(watch).await?;
+        let begun = self.progress().begun;
 
-    /// Takes over the block if it matches the known checksum. Returns how many blocks were mended.
-    async fn match_checksum(&self, block: u32) -> Result<usize, StoreError> {
-        let Some(bytes) = self.peek(block * CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES).await else { return Ok(0) };
-        // If it does not match, the peer has another version of the block, or the block was written meanwhile.
-        let id = self.chunk.key();
-        within(self.shared, move |shared| shared.store.mend(id, block, &bytes).map(usize::from)).await
-    }
-
-    /// Fills the unknown blocks around `block`. Returns how many, or 0 if `block` itself is still unknown.
-    async fn fill(&self, block: u32) -> Result<usize, StoreError> {
-        let at = block * CHUNK_BLOCK_BYTES;
-        let piece = at / PIECE_BYTES * PIECE_BYTES;
-        for (offset, length) in [(piece, PIECE_BYTES), (at, CHUNK_BLOCK_BYTES)] {
-            self.chunk.watch_unknown();
-            let here = self.progress();
-            if !within_limit(self.is_there(here.begun)).await {
-                return Ok(0);
+        let peers = self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
+        let mut answers: FuturesUnordered<_> = peers
+            .filter_map(|peer| Some((peer, server.caller(peer)?)))
+            .map(|(peer, caller)| async move { (peer, self.fetch(&caller, begun, is_unknown).await) })
+            .collect();
+        let mut why = Unmended::NoSource;
+        while let Some((peer, answer)) = answers.next().await {
+            match answer {
+                Ok((first, bytes)) => {
+                    let blocks = self.store(first, bytes, is_unknown).await?;
+                    if blocks > 0 {
+                        self.shared.metrics.mended.inc_by(blocks as u64);
+                        let (copyset, chunk) = (self.shared.copyset, self.chunk.key());
+                        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were mended");
+                        return Ok(Ok(()));
+                    }
+                }
+                Err(unmended) => why = why.max(unmended),
             }
-            // The peer may have damage in another block of the piece. Then only this block is requested.
-            let Some(bytes) = self.peek(offset, length).await else { continue };
-            let Some(there) = self.ask_progress().await else { return Ok(0) };
-            if !within_limit(self.is_here(there.begun)).await {
-                return Ok(0);
-            }
-            let chunk = Arc::clone(self.chunk);
-            let fill =
-                move |shared: &Shared| fill_sharing(shared, &chunk, offset / CHUNK_BLOCK_BYTES, &bytes);
-            let filled = within(self.shared, fill).await?;
-            return Ok(if self.is_unknown(block).await? { 0 } else { filled.max(1) });
         }
-        Ok(0)
+
+        // A guest may have written or discarded it meanwhile.
+        let is_sound = move |_: &Shared, chunk: &Chunk| {
+            let range = ChunkRange::new(block * CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES);
+            let is_read = range.is_some_and(|range| chunk.read(range, Patience::Blocking).is_ok());
+            Ok(is_read && chunk.verify(block..block + 1)?.is_empty())
+        };
+        Ok(if self.on_chunk(is_sound).await? { Ok(()) } else { Err(why) })
     }
 
-    /// Waits until the peer has applied an entry. Returns false if it does not report its progress.
-    async fn is_there(&self, index: u64) -> bool {
-        while let Some(there) = self.ask_progress().await {
-            if there.applied >= index {
-                return true;
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
+    /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it `is_unknown`: the first block, and the bytes.
+    async fn fetch(&self, peer: &Caller, begun: u64, is_unknown: bool) -> Result<(u32, Bytes), Unmended> {
+        let peek = |offset, length| async move {
+            ask(self.shared, peer, self.chunk.key(), ChunkRange::new(offset, length)?).await
+        };
+        let there = || async { Progress::decode(&peek(0, 0).await?) };
+        catch_up(begun, there).await?;
+
+        let at = self.block * CHUNK_BLOCK_BYTES;
+        // The peer may have damage in another block of the piece. Then only this block is requested.
+        let piece = is_unknown.then_some((at / PIECE_BYTES * PIECE_BYTES, PIECE_BYTES));
+        for (offset, length) in piece.into_iter().chain([(at, CHUNK_BLOCK_BYTES)]) {
+            let Some(bytes) = peek(offset, length).await else { continue };
+            let begun_there = there().await.ok_or(Unmended::NoSource)?.begun;
+            catch_up(begun_there, || std::future::ready(Some(self.progress()))).await?;
+            return Ok((offset / CHUNK_BLOCK_BYTES, bytes));
         }
-        false
+        Err(Unmended::NoSource)
     }
 
-    /// Waits until this replica has applied an entry.
-    async fn is_here(&self, index: u64) -> bool {
-        while self.progress().applied < index {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-        true
+    /// Writes what a peer has sent. Returns how many blocks were mended, or 0 if the damaged one is not among them.
+    async fn store(&self, first: u32, bytes: Bytes, is_unknown: bool) -> Result<usize, StoreError> {
+        let block = self.block;
+        self.on_chunk(move |shared, chunk| {
+            if !is_unknown {
+                return chunk.mend(block, &bytes).map(usize::from);
+            }
+            let filled = fill_sharing(shared, chunk, first, &bytes)?;
+            Ok(if chunk.is_unknown(block)? { 0 } else { filled.max(1) })
+        })
+        .await
     }
 
     fn progress(&self) -> Progress {
         Progress::of(self.shared, &self.group.status())
     }
 
-    async fn ask_progress(&self) -> Option<Progress> {
-        Progress::decode(&self.peek(0, 0).await?)
+    async fn on_chunk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Shared, &Chunk) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let chunk = Arc::clone(&self.chunk);
+        within(self.shared, move |shared| work(shared, &chunk)).await
     }
+}
 
-    async fn peek(&self, offset: u32, length: u32) -> Option<Bytes> {
-        ask(self.shared, &self.caller, self.chunk.key(), ChunkRange::new(offset, length)?).await
+/// Waits until a replica has applied an entry.
+async fn catch_up<F: Future<Output = Option<Progress>>>(
+    index: u64,
+    progress: impl Fn() -> F,
+) -> Result<(), Unmended> {
+    let end = Instant::now() + PEEK_LIMIT;
+    while progress().await.ok_or(Unmended::NoSource)?.applied < index {
+        if Instant::now() >= end {
+            return Err(Unmended::NotYet);
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
+    Ok(())
 }
 
 /// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns how many. Blocks.
@@ -331,20 +372,30 @@ fn fill_sharing(shared: &Shared, chunk: &Chunk, first: u32, bytes: &[u8]) -> Res
 
 /// Sends a peek to a peer, and returns the answer.
 async fn ask(shared: &Shared, caller: &Caller, key: MapId, range: ChunkRange) -> Option<Bytes> {
+    call(shared, caller, key, range, Vec::new(), PEEK_LIMIT).await.ok()
+}
+
+async fn call(
+    shared: &Shared,
+    caller: &Caller,
+    key: MapId,
+    range: ChunkRange,
+    payload: Vec<Bytes>,
+    limit: Duration,
+) -> Result<Bytes, Fault> {
     let fence = FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() };
     let view =
         if key.is_kept() { View { era: key.until, snapshot: true, layered: false } } else { View::PLAIN };
     let command =
         ChunkCommand { copyset: shared.copyset, chunk: key.chunk, op: ChunkOp::Peek, range, fence, view };
-    let deadline = tokio::time::Instant::now() + PEEK_LIMIT;
-    let meta = |level| encode_request(&command, level);
-    let frame = caller.call(Kind::ChunkRequest, meta, Vec::new(), deadline).await.ok()?;
-    Reply::decode(&frame.meta).ok()?.result.ok()?;
-    Some(frame.into_payload())
-}
+    let meta = move |level| encode_request(&command, level);
 
-async fn within_limit(wait: impl Future<Output = bool>) -> bool {
-    tokio::time::timeout(PEEK_LIMIT, wait).await.unwrap_or(false)
+    // The call runs to its end although another peer has answered first, because a peer logs connections that break off.
+    let (caller, deadline) = (caller.clone(), Instant::now() + limit);
+    let called = tokio::spawn(async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await });
+    let frame = called.await.ok().and_then(Result::ok).ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
+    Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
+    Ok(frame.into_payload())
 }
 
 /// Runs `work` on a thread that may block.

@@ -15,25 +15,27 @@ pub use findings::Unsound;
 use crate::copyset::Copyset;
 use crate::copysets::Copysets;
 use crate::metrics::Metrics;
+use crate::store::map::{PARTS, Parts, parts_of};
 use crate::store::{MapId, StoreError, Visit};
-use comparing::differs;
+use comparing::{bytes_differ, checksums_differ};
 use findings::Findings;
 use seen::Seen;
 use spline_raft::{NodeId, Role};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{CopysetId, VolumeId};
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Pause after all blocks were checked in the background. It matters only if there are few.
 const PAUSE: Duration = Duration::from_secs(60);
 /// Pause after something could not be read at all.
 const RETRY: Duration = Duration::from_secs(1);
-/// Longest time for the comparison of a chunk with one replica. A chunk that is written all the time is left to the next check.
+/// Longest time for each comparison of a chunk with one replica. A chunk that is written all the time is left to the next check.
 const COMPARE_LIMIT: Duration = Duration::from_secs(5);
 /// Longest time that a check waits for replicas that still apply their logs again after a start.
 const REPLAY_LIMIT: Duration = Duration::from_secs(60);
@@ -100,6 +102,26 @@ struct Pass {
     /// Until when to wait for replicas that still apply their logs again.
     patient_until: Instant,
     seen: Seen,
+}
+
+/// What is read of a map to compare it: what was checked, so that a shared slot counts once.
+#[derive(Clone, Copy)]
+struct Read {
+    /// The holes are among them, because another replica may have data there.
+    parts: Parts,
+    bytes: u64,
+}
+
+impl Read {
+    fn of(chunk: &Visit, runs: &[Range<u32>]) -> Self {
+        let map = chunk.map();
+        let holes = (0..PARTS).filter(|part| map.blocks(*part) == 0);
+        let blocks: u64 = runs.iter().map(|run| chunk.present(run)).sum();
+        Self {
+            parts: runs.iter().flat_map(parts_of).chain(holes).collect(),
+            bytes: blocks * u64::from(CHUNK_BLOCK_BYTES),
+        }
+    }
 }
 
 impl Pass {
@@ -249,6 +271,7 @@ impl Scrub {
     ) -> Progress {
         let mut found = Progress::default();
         let (runs, parts) = pass.seen.add(chunk.id(), &chunk.map());
+        let read = Read::of(chunk, &runs);
         for blocks in runs {
             let bytes = chunk.present(&blocks) * u64::from(CHUNK_BLOCK_BYTES);
             if bytes == 0 {
@@ -272,33 +295,52 @@ impl Scrub {
                 self.metrics.checksum_errors.inc();
                 tracing::error!(copyset = %id, chunk = %chunk.key(), block, "a block on the disk is damaged");
                 pass.seen.doubt(block);
-                let is_mended = copyset.mend(chunk.key(), block).await || is_sound(chunk, block).await;
-                found.mended += u64::from(is_mended);
+                found.mended += u64::from(copyset.mend(chunk.key(), block).await.is_ok());
             }
         }
         // The usage counts whole parts.
         let all = parts * u64::from(CHUNK_PART_BYTES);
         found.checked = all.saturating_sub(found.unread);
-        (found.differing, found.uncompared) = self.compare(id, copyset, chunk.key(), pass).await;
+        (found.differing, found.uncompared) = self.compare(id, copyset, chunk.key(), read, pass).await;
         found
     }
 
     /// Compares a chunk with the other replicas. Returns how many have other data, and how many could not be compared. Only the leader
     /// compares, and a former leader that has found a difference: nobody else can end its finding.
-    async fn compare(&self, id: CopysetId, copyset: &Copyset, chunk: MapId, pass: &mut Pass) -> (u64, u64) {
+    async fn compare(
+        &self,
+        id: CopysetId,
+        copyset: &Copyset,
+        chunk: MapId,
+        read: Read,
+        pass: &mut Pass,
+    ) -> (u64, u64) {
         let status = copyset.group().status();
         let (mut differing, mut uncompared) = (0, 0);
         if status.role != Role::Leader && !self.findings().differs(id, chunk) {
             let is_led = status.leader.is_some() && copyset.group().is_in_touch();
             return (0, u64::from(!is_led));
         }
+
+        let mut ours = None;
+        if read.bytes > 0 && status.voters.len() > 1 {
+            pass.take(read.bytes).await;
+            let Ok(hashes) = copyset.hashes(chunk, read.parts).await else { return (0, 1) };
+            ours = Some(hashes);
+        }
+
         for peer in status.voters.into_iter().filter(|peer| *peer != copyset.group().node()) {
             if pass.silent.get(&peer).is_some_and(|until| *until > Instant::now()) {
                 uncompared += 1;
                 continue;
             }
-            pass.take(COMPARE_COST).await;
-            match tokio::time::timeout(COMPARE_LIMIT, differs(copyset, chunk, peer)).await {
+            // The peer does not limit what it reads for this, so it counts here.
+            pass.take(COMPARE_COST + read.bytes).await;
+            let mut differs = timeout(COMPARE_LIMIT, checksums_differ(copyset, chunk, peer)).await;
+            if let (Ok(false), Some(ours)) = (&differs, &ours) {
+                differs = timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours)).await;
+            }
+            match differs {
                 Ok(false) => {}
                 Ok(true) => {
                     differing += 1;
@@ -326,11 +368,4 @@ impl Scrub {
     fn lock(&self) -> MutexGuard<'_, Progress> {
         self.progress.lock().expect("no panic under the lock")
     }
-}
-
-/// Whether a block is sound now: it may have been mended with its neighbours, or a guest has discarded it.
-async fn is_sound(chunk: &Arc<Visit>, block: u32) -> bool {
-    let chunk = Arc::clone(chunk);
-    let verified = tokio::task::spawn_blocking(move || chunk.verify(block..block + 1)).await;
-    verified.is_ok_and(|verified| verified.is_ok_and(|bad| bad.is_empty()))
 }

@@ -19,7 +19,7 @@ use crate::store::map::Slot;
 use crate::store::threads::may_wait;
 use crate::store::waits::Waiting;
 use crate::store::{Chunk, ChunkStore, Disk, MapId, Maps, Merge, StoreError, Unsynced};
-use ages::{Ages, Newest};
+use ages::{Ages, Changed, Newest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use incoming::{Arriving, Incoming};
@@ -30,7 +30,7 @@ use spline_process::shortage::Shortage;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource, StateMachine,
 };
-use spline_types::{CopysetId, Level};
+use spline_types::{ChunkId, CopysetId, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -88,7 +88,7 @@ pub struct Shared {
     pub replay_until: AtomicU64,
     /// What a checksum mismatch means while the log is applied again.
     replay: Merge,
-    /// The index of the last entry that was given to `apply`.
+    /// The index of the last entry that was given to `apply`, or that came with a snapshot.
     pub begun: AtomicU64,
     /// Held while damaged blocks are mended.
     pub mending: tokio::sync::Mutex<()>,
@@ -160,6 +160,11 @@ impl Shared {
     /// The chunks of a snapshot that is arriving.
     fn incoming(&self) -> MutexGuard<'_, Incoming> {
         self.incoming.lock().expect("no panic under the lock")
+    }
+
+    /// For each piece of a chunk, an index after which no entry has changed it.
+    pub fn changed(&self, chunk: ChunkId) -> Changed {
+        self.ages().of(chunk)
     }
 
     fn ages(&self) -> MutexGuard<'_, Ages> {
@@ -288,6 +293,8 @@ impl StateMachine for CopysetMachine {
                     "snapshot's fence has another position than the snapshot: {fence:?} {log:?}"
                 )));
             }
+            // Peers must not take the new chunks for those of an earlier position.
+            self.shared.begun.fetch_max(index_of(checkpoint.position), Ordering::Release);
             let fence = staged.fence.clone();
             let adopt = move |shared: &Shared| Ok(staged.adopt(shared, &checkpoint)?);
             patiently(&self.shared, Work::Checkpoint, adopt).await?;

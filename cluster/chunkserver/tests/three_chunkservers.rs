@@ -1,22 +1,25 @@
 //! Three chunkservers with real logs and connections, and a simple metadata server that knows one copyset: IO,
-//! fencing, a lost server, and a server whose log fails.
+//! fencing, a lost server, damage, and a server whose log fails.
 
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use rustix::process::{Pid, Resource, Rlimit};
+use spline_chunkserver::mend::Progress;
+use spline_chunkserver::store::checksum::crc32c;
 use spline_chunkserver::{Chunkserver, Config};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_server::{Cluster, ClusterServer};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Fault, FenceTag,
-    Seq, Unavailable, VolumeId,
+    Level, Seq, Unavailable, VolumeId,
 };
-use spline_wire::chunk::{Reply, decode_extents, encode_request};
-use spline_wire::{Caller, Greeting, Kind};
+use spline_wire::chunk::{Reply, decode_extents, decode_request, encode_request};
+use spline_wire::{Caller, Frame, Greeting, Identity, Kind, Party};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -48,6 +51,9 @@ struct State {
     /// The last report of each chunkserver, and all members that leaders have reported.
     reports: BTreeMap<u32, pb::CopysetReport>,
     memberships: BTreeSet<Vec<u64>>,
+    /// The check that is ordered, and how far each chunkserver is with it.
+    scrub: Option<pb::Scrub>,
+    scrubs: BTreeMap<u32, pb::ScrubReport>,
 }
 
 impl State {
@@ -81,6 +87,25 @@ impl Mds {
             }
             assert!(Instant::now() < end, "never came true: {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Orders checks until one has compared all replicas. Returns how many differ.
+    async fn differing(&self) -> u64 {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            assert!(Instant::now() < end, "the replicas are never compared");
+            let number = self.state.lock().expect("test").scrub.map_or(1, |scrub| scrub.number + 1);
+            let asked = Some(pb::Scrub { number, ..pb::Scrub::default() });
+            self.state.lock().expect("test").scrub = asked;
+            let ended = |state: &State| {
+                let done = state.scrubs.values().filter(|report| report.done && report.asked == asked);
+                Some(done.copied().collect::<Vec<_>>()).filter(|done| done.len() == self.members as usize)
+            };
+            let reports = self.until("the check has ended", ended).await;
+            if reports.iter().all(|report| report.uncompared_chunks == 0) {
+                return reports.iter().map(|report| report.differing_chunks).sum();
+            }
         }
     }
 
@@ -129,6 +154,8 @@ impl Cluster for Mds {
             *beats += 1;
             return Ok(state.named(reply));
         }
+        state.scrubs.extend(request.scrub.map(|report| (request.chunkserver_id, report)));
+        reply.scrub = state.scrub;
         let book = state.addresses.iter();
         reply.chunkservers = book
             .map(|(id, address)| pb::ChunkserverAddress {
@@ -515,6 +542,92 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
     assert!(text.contains("spline_chunkserver_lost_chunks_total 1"), "{text}");
+    for server in servers {
+        server.shutdown().await;
+    }
+}
+
+/// Plays chunkserver 1 while it waits for a copy: it has applied nothing new, and has `old` in every block.
+async fn lag(listener: tokio::net::TcpListener, old: Bytes) {
+    while let Ok((stream, _)) = listener.accept().await {
+        let old = old.clone();
+        tokio::spawn(async move {
+            let me = Identity { cluster: "test".into(), party: Party { id: 1, store: String::new() } };
+            let Ok((sender, mut receiver)) = spline_wire::accept(stream, &me, Level::FIRST, PATIENCE).await
+            else {
+                return;
+            };
+            while let Ok(Some(Frame { kind: Kind::ChunkRequest, request, meta, .. })) = receiver.next().await
+            {
+                let is_read = decode_request(&meta).expect("decodes").range.length() > 0;
+                let data = if is_read { old.clone() } else { Progress { applied: 1, begun: 1 }.encode() };
+                let meta = Reply::DONE.encode(Level::FIRST);
+                let _ =
+                    sender.send(Frame { kind: Kind::ChunkReply, request, meta, payload: vec![data] }).await;
+            }
+        });
+    }
+}
+
+/// Waits until a block is in a slab of this data directory. Returns a function that overwrites it.
+async fn find(dir: &std::path::Path, block: &[u8]) -> impl Fn(&[u8]) + use<> {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        for slab in std::fs::read_dir(dir.join("pool")).expect("lists") {
+            let slab = slab.expect("entry").path();
+            let content = std::fs::read(&slab).unwrap_or_default();
+            if let Some(at) = content.chunks_exact(block.len()).position(|found| found == block) {
+                let file = std::fs::File::options().write(true).open(slab).expect("opens");
+                return move |bytes: &[u8]| file.write_all_at(bytes, at as u64 * 4096).expect("writes");
+            }
+        }
+        assert!(Instant::now() < end, "the write is never applied");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Blocks that end with their own crc32c, as ext4's extent blocks do.
+#[tokio::test(flavor = "multi_thread")]
+async fn versions_of_a_block_with_one_checksum_are_told_apart() {
+    let [old, new] = [1, 2].map(|byte| [&[byte; 4092][..], &crc32c(&[byte; 4092]).to_le_bytes()].concat());
+    assert_eq!(crc32c(&old), crc32c(&new));
+    let mds = Mds::new(3);
+    let (at, _serving) = mds.serve(&reserved()).await;
+    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
+    let mut servers = Vec::new();
+    for dir in &dirs {
+        servers.push(start(dir.path(), at, &reserved()).await);
+    }
+    let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
+    Client::new(&addresses).ask(ChunkOp::Write, 1, 0, 4096, &new).await.expect("writes");
+    let mut disks = Vec::new();
+    for dir in &dirs {
+        disks.push(find(dir.path(), &new).await);
+    }
+
+    assert_eq!(mds.differing().await, 0);
+    disks[0](&old);
+    assert!(mds.differing().await > 0, "a disk has lost a write");
+
+    servers.remove(0).shutdown().await;
+    tokio::spawn(lag(tokio::net::TcpListener::bind(addresses[0]).await.expect("binds"), old.into()));
+    let mut client = Client::new(&addresses[1..]);
+    // One of the two leads. A busy machine may make the other lag for a moment too.
+    let (not_yet, end) = (Err(Fault::Unavailable(Unavailable::Overloaded)), Instant::now() + PATIENCE);
+    for disk in &disks[1..] {
+        disk(b"rot");
+        let read = loop {
+            let read = client.ask(ChunkOp::Read, 1, 0, 4, b"").await;
+            if read != not_yet || Instant::now() > end {
+                break read;
+            }
+        };
+        assert_eq!(read.as_deref(), Ok(&new[..4]));
+        disk(&new);
+    }
+
+    disks.iter().for_each(|disk| disk(b"rot"));
+    assert_eq!(client.ask(ChunkOp::Read, 1, 0, 4, b"").await, not_yet, "the one that lags may still help");
     for server in servers {
         server.shutdown().await;
     }

@@ -1,6 +1,8 @@
 //! Checksums of chunk blocks, which include the block's address, and digests of whole chunks.
 //!
 //! Called by the store's other modules and by the snapshot. Pure. Must not know files.
+//!
+//! They find damage, but do not identify content: all versions of a block that ends with its own crc32c have one checksum.
 
 use super::map::Map;
 use crc_fast::{CrcAlgorithm, Digest};
@@ -52,7 +54,7 @@ pub fn digest(map: &Map, table: &[u32]) -> u64 {
     digest.finalize()
 }
 
-/// Returns a digest of what a chunk contains. Blocks of zeros count as if they were not there, because a replica may have filled a
+/// Returns a digest of the checksums of a chunk. Blocks of zeros count as if they were not there, because a replica may have filled a
 /// hole with them. 0 if there are no others, and only then.
 pub fn content_digest(id: ChunkId, map: &Map, table: &[u32]) -> u64 {
     static ZEROS: LazyLock<u32> = LazyLock::new(|| crc32c(&ZERO_BLOCK));

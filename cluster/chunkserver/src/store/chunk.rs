@@ -1,7 +1,7 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`sums`] has the checksums in memory, [`writing`] changes content, [`copying`] serves snapshots. Must not know:
-//! which copyset it belongs to, what a log is.
+//! Called by [`super::chunk_store`]. [`sums`] has the checksums in memory, [`writing`] changes content, [`copying`] serves snapshots,
+//! [`scanning`] serves checks. Must not know: which copyset it belongs to, what a log is.
 //!
 //! Writes go to the page cache. Map and checksums change in memory. A checkpoint writes the checksums to the slabs, syncs
 //! them, and has the map as it was when the checkpoint began. After a crash the slots are therefore a mixture: any block
@@ -25,12 +25,13 @@
 //! as a mismatch, and the data is then read again while writers wait. Invariants: `replicas_identical`.
 
 mod copying;
+mod scanning;
 mod sums;
 mod writing;
 
 use super::checksum;
 use super::history::{History, MapId};
-use super::map::{Map, PART_BLOCKS, Parts, Place, Run, Slot, Start, part_of, parts_of};
+use super::map::{Map, Parts, Place, Run, Slot, Start, part_of, parts_of};
 use super::slabs::Slabs;
 use super::{Patience, StoreError, block_io};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
@@ -38,12 +39,12 @@ use spline_types::{ChunkId, ChunkRange, Era, Extent};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sums::Sums;
 
 pub use copying::Blocks;
+pub use scanning::PartHash;
 pub use writing::Damaged;
 pub(super) use writing::partial_blocks;
 
@@ -74,7 +75,7 @@ pub const PIECES: u32 = 32;
 /// Blocks of a piece: 512 KiB of data.
 pub const PIECE_BLOCKS: u32 = CHUNK_BLOCKS / PIECES;
 
-/// What identifies the content of a chunk.
+/// Digests of a chunk's checksums. Other digests prove other content; equal ones prove nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
     /// As [`checksum::digest`], of the whole chunk.
@@ -92,7 +93,9 @@ struct State {
     summary: Option<Summary>,
     /// The chunk is gone, and its slots may belong to others.
     removed: bool,
-    /// Damaged blocks that were written in part since [`Chunk::watch_unknown`].
+    /// The block that [`Chunk::watch`] was last called for.
+    watched: Option<u32>,
+    /// Blocks for which a peer's bytes are out of date: the watched one if it was written since, and damaged ones written in part.
     overlaid: BTreeSet<u32>,
     /// Blocks that match no checksum while the log is applied again after [`Merge::Kept`].
     doubtful: BTreeSet<u32>,
@@ -122,6 +125,7 @@ impl Chunk {
             changed: Parts::default(),
             summary: None,
             removed: false,
+            watched: None,
             overlaid: BTreeSet::new(),
             doubtful: BTreeSet::new(),
         };
@@ -361,7 +365,7 @@ impl Chunk {
         Ok(())
     }
 
-    /// Returns what identifies the content. Blocks.
+    /// Returns the digests of the checksums. Blocks.
     ///
     /// # Errors
     /// If the checksums can not be read.
@@ -389,53 +393,6 @@ impl Chunk {
         blocks.clone().filter(|block| state.map.has(*block)).count() as u64
     }
 
-    /// Reads blocks from the disk, not from the page cache, and returns those that do not match their checksums. Blocks.
-    ///
-    /// # Errors
-    /// If the checksums can not be read.
-    pub fn verify(&self, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
-        let (runs, sums) = {
-            let state = self.with_sums(&blocks, Patience::Blocking)?;
-            (state.map.runs(blocks.clone()), state.sums.of(&blocks).to_vec())
-        };
-        let bad = self.mismatches(&runs, &blocks, &sums)?;
-        if bad.is_empty() {
-            return Ok(bad);
-        }
-        // They may have been written meanwhile. Now writers wait.
-        let state = self.with_sums(&blocks, Patience::Blocking)?;
-        self.mismatches(&state.map.runs(blocks.clone()), &blocks, state.sums.of(&blocks))
-    }
-
-    fn mismatches(&self, runs: &[Run], blocks: &Range<u32>, sums: &[u32]) -> Result<Vec<u32>, StoreError> {
-        let mut bad = Vec::new();
-        for Run { blocks: run, start } in runs {
-            let Start::At(slot, skip) = start else {
-                bad.extend(run.clone().filter(|_| *start == Start::Lost));
-                continue;
-            };
-            let Some(slab) = self.slabs.find(*slot) else { continue };
-            let file = block_io::open_past_cache(slab.path())?;
-            let start = slab.data_at(*slot) + u64::from(*skip) * BLOCK as u64;
-            // Guests' writes to the same slab may have to wait for a read, so it is short.
-            for first in run.clone().step_by(PART_BLOCKS as usize) {
-                let part = first..run.end.min(first + PART_BLOCKS);
-                let mut buffer = vec![0; (part.len() + 1) * BLOCK];
-                let data = block_io::aligned(&mut buffer);
-                let at = |block: u32| start + u64::from(block - run.start) * BLOCK as u64;
-                let is_read = file.read_exact_at(data, at(first)).is_ok();
-                for (block, bytes) in part.zip(data.chunks_exact_mut(BLOCK)) {
-                    let is_read = is_read || file.read_exact_at(bytes, at(block)).is_ok();
-                    let sum = sums[(block - blocks.start) as usize];
-                    if !is_read || checksum::of_block(self.id, block, bytes) != sum {
-                        bad.push(block);
-                    }
-                }
-            }
-        }
-        Ok(bad)
-    }
-
     /// Whether a block is damaged and no checksum tells what it should contain.
     ///
     /// # Errors
@@ -444,7 +401,7 @@ impl Chunk {
         Ok(self.with_sums(&(block..block + 1), Patience::Blocking)?.is_unknown(block))
     }
 
-    /// Returns a digest of the content; `None` if that is not known of every block. Blocks.
+    /// Returns a digest of the checksums; `None` if that is not known of every block. Blocks.
     ///
     /// # Errors
     /// If the checksums can not be read.
@@ -455,9 +412,11 @@ impl Chunk {
         Ok(is_known.then(|| checksum::content_digest(self.id, &state.map, state.sums.of(&blocks))))
     }
 
-    /// Starts to note which unknown blocks are written in part.
-    pub fn watch_unknown(&self) {
-        self.exclusive().overlaid.clear();
+    /// Starts to note whether `block` is written, and which unknown blocks are written in part. Called before a peer is asked for them.
+    pub fn watch(&self, block: u32) {
+        let mut state = self.exclusive();
+        state.watched = Some(block);
+        state.overlaid.clear();
     }
 
     /// Returns the state with the checksums of `blocks` in memory.

@@ -197,14 +197,6 @@ impl ChunkStore {
         read
     }
 
-    /// Writes a damaged block again if `bytes` match its checksum. Returns whether they do. Blocks.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn mend(&self, id: impl Into<MapId>, block: u32, bytes: &[u8]) -> Result<bool, StoreError> {
-        self.visit(id).map_or(Ok(false), |chunk| chunk.mend(block, bytes))
-    }
-
     /// As [`Chunk::fill_unknown`]. Blocks.
     ///
     /// # Errors

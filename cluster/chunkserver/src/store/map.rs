@@ -64,7 +64,27 @@ pub struct Run {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Parts([u64; PARTS / 64]);
 
+impl FromIterator<usize> for Parts {
+    fn from_iter<I: IntoIterator<Item = usize>>(parts: I) -> Self {
+        let mut set = Self::default();
+        for part in parts {
+            set.add(part);
+        }
+        set
+    }
+}
+
 impl Parts {
+    /// Returns one bit for each part of a chunk, the first part in the lowest bit.
+    pub fn encode(&self) -> Vec<u8> {
+        self.0.into_iter().flat_map(u64::to_le_bytes).collect()
+    }
+
+    /// Returns `None` if the length is wrong.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        (bytes.len() == PARTS / 8).then(|| Self(std::array::from_fn(|_| bytes.get_u64_le())))
+    }
+
     /// Whether `part` is in the set.
     pub fn has(&self, part: usize) -> bool {
         (self.0[part / 64] >> (part % 64)) & 1 == 1

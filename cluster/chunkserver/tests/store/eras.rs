@@ -171,7 +171,7 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_mended() {
             |id: &_| !store.get(*id).expect("exists").verify(block..block + 2).expect("reads").is_empty();
         for (mended, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
             assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), damaged);
-            assert!(store.mend(mended, block, &[1; BLOCK as usize]).expect("mends"));
+            assert!(store.get(mended).expect("exists").mend(block, &[1; BLOCK as usize]).expect("mends"));
         }
         for view in [snapshot(1), snapshot(2), era(3)] {
             assert_eq!(read(copyset, view, 0).await, Ok(1));

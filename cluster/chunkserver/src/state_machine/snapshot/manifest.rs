@@ -49,7 +49,7 @@ pub(super) struct Entry {
     pub(super) pieces: u32,
     /// The digests of the pieces; 0 if the sender does not tell them.
     pub(super) digests: [u32; PIECES as usize],
-    /// `None` if the sender does not tell it. The digests alone must then decide, or its copies might never end.
+    /// `None` if the sender does not tell it. All pieces are sent then, because equal digests prove nothing.
     pub(super) changed: Option<Changed>,
     /// `None` if the pieces are the whole chunk.
     pub(super) recipe: Option<Recipe>,
@@ -73,7 +73,7 @@ impl Entry {
             self.digests[*piece] != here[*piece]
                 || ((self.pieces >> piece) & 1 == 1
                     && (self.digests[*piece] == 0
-                        || self.changed.is_some_and(|changed| changed[*piece] > index)))
+                        || self.changed.is_none_or(|changed| changed[*piece] > index)))
         };
         Ok((0..PIECES as usize).filter(is_wrong).fold(0, |bits, piece| bits | 1 << piece))
     }

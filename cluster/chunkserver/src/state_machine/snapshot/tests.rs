@@ -263,6 +263,23 @@ async fn what_happens_during_a_copy_does_not_get_into_it() {
     assert_eq!((to.state(), to.save().await), (from.state(), from.save().await));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_digests_alone_keep_no_piece() {
+    let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
+    for replica in [&mut to, &mut from] {
+        log.add(1, Event::Change(ChunkOp::Write, 0));
+        replica.apply(&log).await;
+    }
+    let manifest = from.source().await.1.manifest().await.expect("lists");
+    let entry = Manifest::decode(&manifest, COPYSET).expect("decodes").chunks.remove(0);
+    let old = to.machine.shared.store.get(entry.id).expect("exists");
+    assert_eq!(old.summary().expect("sums up").pieces, entry.digests);
+    assert_eq!(Entry { changed: None, ..entry }.wrong_in(&old, to.applied).ok(), Some(1));
+
+    to.receive(from.source().await, 1).await.expect("is copied");
+    assert_eq!(to.machine.shared.begun.load(std::sync::atomic::Ordering::Acquire), 2, "what peers are told");
+}
+
 #[test]
 fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() {
     let (to, mut incoming, mut saves) = (Replica::new(), Incoming::default(), 0);

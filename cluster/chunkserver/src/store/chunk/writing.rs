@@ -125,6 +125,7 @@ impl Chunk {
         }
         let blocks = first as u32 * PART_BLOCKS..(first + slots.len()) as u32 * PART_BLOCKS;
         state.doubtful.retain(|block| !blocks.contains(block));
+        state.note_write(&blocks);
     }
 
     /// Makes a range zeros. Whole blocks then count as never written; parts of blocks are overwritten. A part of the chunk
@@ -190,7 +191,8 @@ impl Chunk {
         Ok(())
     }
 
-    /// Writes a damaged block again, durably, if `bytes` match its checksum. Returns whether they do. Blocks the thread.
+    /// Writes a damaged block again, durably, with `bytes` of a replica that was in the same state as this one. Returns false if they do
+    /// not match its checksum, or if it was written since [`Chunk::watch`]. Blocks the thread.
     ///
     /// # Errors
     /// If the disk fails.
@@ -201,6 +203,7 @@ impl Chunk {
         let fits = bytes.len() == BLOCK
             && state.map.has(block)
             && !state.is_unknown(block)
+            && !state.overlaid.contains(&block)
             && checksum::of_block(self.id, block, bytes) == state.sums.get(block);
         if fits {
             self.write_slot(slot, block % PART_BLOCKS, [bytes])?;
@@ -213,7 +216,7 @@ impl Chunk {
     }
 
     /// Fills unknown blocks from `first` on with `bytes`: whole blocks of another replica that was in the same state as this
-    /// one. Blocks that were written in part since [`Chunk::watch_unknown`] are left out. Returns how many blocks are sound
+    /// one. Blocks that were written in part since [`Chunk::watch`] are left out. Returns how many blocks are sound
     /// again. Blocks the thread.
     ///
     /// # Errors
@@ -470,6 +473,14 @@ impl State {
     fn set(&mut self, block: u32, sum: u32) {
         self.sums.set(block, sum);
         self.doubtful.remove(&block);
+        self.note_write(&(block..block + 1));
+    }
+
+    /// The checksum does not show that the watched block was written, because its new version may have the same one.
+    fn note_write(&mut self, blocks: &Range<u32>) {
+        if let Some(block) = self.watched.filter(|block| blocks.contains(block)) {
+            self.overlaid.insert(block);
+        }
     }
 }
 

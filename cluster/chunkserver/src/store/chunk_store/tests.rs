@@ -205,7 +205,10 @@ fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     // The part moves to a slot of its own, with the damaged block.
     apply(&bench.store, &Op::Write(0, 4096, 9), Merge::Verified);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
-    assert!(bench.store.mend(id(), 1, &[5; 4096]).expect("writes"), "its checksum is still known");
+    assert!(
+        bench.store.get(id()).expect("exists").mend(1, &[5; 4096]).expect("writes"),
+        "its checksum is still known"
+    );
     assert_eq!(bench.read(4096, 4096).expect("is sound"), vec![5; 4096]);
     let read = kept.read(range(0, 16_384), Patience::Blocking);
     assert!(matches!(read, Err(StoreError::Corrupt { block: 1, .. })));
@@ -238,6 +241,25 @@ fn a_write_in_which_the_process_died_is_no_damage() {
 }
 
 #[test]
+fn a_block_that_is_written_while_a_peer_is_asked_is_not_mended() {
+    let [old, new] = [1, 2].map(|byte| {
+        let data = [byte; 4092];
+        [&data[..], &crate::store::checksum::crc32c(&data).to_le_bytes()].concat()
+    });
+    let bench = Bench::new();
+    let write = |bytes| bench.store.write(id(), range(0, 4096), bytes, Merge::Verified, Patience::Blocking);
+    write(&old).expect("writes");
+    bench.write_raw(0, 77, &[8]);
+
+    let chunk = bench.store.get(id()).expect("exists");
+    chunk.watch(0);
+    write(&new).expect("writes");
+
+    assert!(!chunk.mend(0, &old).expect("compares"), "although it matches the checksum");
+    assert_eq!(bench.read(0, 4096).expect("is sound"), new);
+}
+
+#[test]
 fn a_damaged_block_is_mended_by_the_right_bytes_only() {
     let bench = Bench::new();
     apply(&bench.store, &Op::Write(0, 16_384, 7), Merge::Verified);
@@ -245,16 +267,16 @@ fn a_damaged_block_is_mended_by_the_right_bytes_only() {
     let read = || bench.read(0, 16_384);
     assert!(matches!(read(), Err(StoreError::Corrupt { block: 1, .. })));
     for wrong in [vec![8; 4096], vec![7; 4095], vec![0; 4096], Vec::new()] {
-        assert!(!bench.store.mend(id(), 1, &wrong).expect("compares"));
+        assert!(!bench.store.get(id()).expect("exists").mend(1, &wrong).expect("compares"));
     }
-    assert!(!bench.store.mend(id(), 9, &[0; 4096]).expect("was never written"));
-    assert!(bench.store.mend(id(), 1, &[7; 4096]).expect("writes"));
+    assert!(!bench.store.get(id()).expect("exists").mend(9, &[0; 4096]).expect("was never written"));
+    assert!(bench.store.get(id()).expect("exists").mend(1, &[7; 4096]).expect("writes"));
     assert_eq!(read().expect("is sound"), vec![7; 16_384]);
 
     // If a part of a damaged block was written, its checksum is no longer known.
     bench.write_raw(1, 77, &[8]);
     apply(&bench.store, &Op::Write(4096, 512, 9), Merge::Verified);
-    assert!(!bench.store.mend(id(), 1, &[7; 4096]).expect("compares"));
+    assert!(!bench.store.get(id()).expect("exists").mend(1, &[7; 4096]).expect("compares"));
 }
 
 #[test]
