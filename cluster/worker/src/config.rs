@@ -9,7 +9,7 @@ use spline_process::config::{address, rate, size};
 use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// Most tasks at once. Each has some dozen MiB under way.
@@ -26,9 +26,9 @@ pub struct Config {
     /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
     #[serde(deserialize_with = "address::servers")]
     pub mds: Vec<String>,
-    /// Where gateways and other workers read backups; port 0 takes a free one.
-    #[serde(deserialize_with = "address::required")]
-    pub listen: SocketAddr,
+    /// Where gateways and other workers read backups; port 0 takes a free one. Empty: port 6720 of this host's address in the cluster.
+    #[serde(with = "address")]
+    pub listen: Option<SocketAddr>,
     /// The address that others use to connect, if it is not the one in `listen`.
     #[serde(with = "address")]
     pub advertise: Option<SocketAddr>,
@@ -67,7 +67,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             mds: vec!["127.0.0.1:6700".into()],
-            listen: (Ipv4Addr::LOCALHOST, 6720).into(),
+            listen: None,
             advertise: None,
             metrics_listen: None,
             trust_dir: spline_trust::DEFAULT_DIR.into(),
@@ -91,13 +91,15 @@ impl Config {
             !self.mds.is_empty(),
             "mds: no metadata server is given, write [\"10.0.0.1:6700\"] or use --mds"
         );
-        address::check_distinct(&[("listen", Some(self.listen)), ("metrics_listen", self.metrics_listen)])
+        address::check_distinct(&[("listen", self.listen), ("metrics_listen", self.metrics_listen)])
             .map_err(Error::msg)?;
-        let told = self.advertise.unwrap_or(self.listen);
-        ensure!(
-            !told.ip().to_canonical().is_unspecified() && self.advertise.is_none_or(|told| told.port() != 0),
-            "advertise: others can not connect to this address, name one of this host with its port: value={told}"
-        );
+        if let Some(told) = self.advertise.or(self.listen) {
+            ensure!(
+                !told.ip().to_canonical().is_unspecified()
+                    && self.advertise.is_none_or(|told| told.port() != 0),
+                "advertise: others can not connect to this address, name one of this host with its port: value={told}"
+            );
+        }
         ensure!(tasks <= TASKS_MAX, "tasks: write a number from 0 to {TASKS_MAX}: value={tasks}");
         ensure!(
             task_rate.0 == 0 || task_rate >= RATE_MIN,
