@@ -152,6 +152,9 @@ pub struct Keys {
     pub keys_file: Option<PathBuf>,
     /// Certificates that are trusted beside the host's CAs: those of CAs, or the server's own.
     pub ca_file: Option<PathBuf>,
+    /// The content of that file. The caller reads it.
+    #[serde(skip)]
+    pub ca_text: String,
     /// The URL of an HTTP proxy; empty for none. Without it the environment decides.
     pub proxy: Option<String>,
     /// Whether the bucket is named in the host name instead of the path.

@@ -4,7 +4,7 @@ use crate::config::{Config, KeyTable};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
 use spline_backup::{BackupRef, Error, Keys, Location, Metrics, Store};
-use spline_process::config;
+use spline_process::{config, text};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -93,6 +93,16 @@ fn keys_in(table: &KeyTable, name: &str) -> Result<Keys, Error> {
     })?;
     keys.check().map_err(|why| unreadable(anyhow::anyhow!("keys.{name}.{why}")))?;
 
+    if let Some(file) = &keys.ca_file {
+        keys.ca_text = text::read(file).map_err(|error| {
+            Error::Refused(format!(
+                "can not read the store's certificates, give a file in PEM form that the worker's user and service may read: \
+                 ca_file={} cause={error}",
+                file.display()
+            ))
+        })?;
+    }
+
     let Some(file) = keys.keys_file.take() else { return Ok(keys) };
     let KeysFile { access_key, secret_key, session_token } = config::load(Some(&file)).map_err(unreadable)?;
     Ok(Keys { access_key: Some(access_key), secret_key: Some(secret_key), session_token, ..keys })
@@ -127,6 +137,13 @@ mod tests {
             let keys = present_keys(&stores.keys, "new")?;
             assert_eq!((keys.session_token.as_deref(), keys.proxy.as_deref()), (Some(token), Some("")));
         }
-        Ok(open("new")?)
+        open("new")?;
+
+        let ca_file = dir.path().join("ca.pem");
+        fs::write(&file, format!("[keys.tls]\n{pair}ca_file = {ca_file:?}"))?;
+        assert!(matches!(open("tls"), Err(Error::Refused(text)) if text.contains("ca.pem")));
+        fs::write(&ca_file, "\u{feff}saved on Windows\r\n")?;
+        assert_eq!(present_keys(&stores.keys, "tls")?.ca_text.trim_end(), "saved on Windows");
+        Ok(())
     }
 }

@@ -16,7 +16,7 @@ use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside};
 use crate::location::Bucket;
 use crate::{Error, Keys, Result};
 use bytes::Bytes;
-use client::{Client, Request, Settings};
+use client::{Client, Request};
 use listing::Page;
 use reply::Reply;
 use reqwest::StatusCode;
@@ -52,7 +52,7 @@ struct Current {
 
 impl S3 {
     pub(super) fn new(bucket: &Bucket, first: Keys, keys: KeySource) -> Result<Self> {
-        let client = Arc::new(Client::new(bucket, Settings::read(first)?)?);
+        let client = Arc::new(Client::new(bucket, first)?);
         Ok(Self {
             bucket: bucket.clone(),
             keys,
@@ -66,7 +66,7 @@ impl S3 {
     async fn renew(&self, old: Option<Arc<Client>>) -> Result<Arc<Client>> {
         let (bucket, keys) = (self.bucket.clone(), self.keys.clone());
         aside(move || {
-            let settings = Settings::read(keys()?)?;
+            let settings = keys()?;
             match old.filter(|old| old.fits(&settings)) {
                 Some(old) => Ok(old),
                 None => Client::new(&bucket, settings).map(Arc::new),

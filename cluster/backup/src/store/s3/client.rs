@@ -55,26 +55,9 @@ impl Request<'_> {
     }
 }
 
-/// The keys, with the content of their `ca_file`.
-#[derive(PartialEq)]
-pub(super) struct Settings {
-    keys: Keys,
-    certificates: Vec<CertificateDer<'static>>,
-}
-
-impl Settings {
-    pub(super) fn read(keys: Keys) -> Result<Self> {
-        keys.check()
-            .map_err(|why| Error::Refused(format!("the store's settings in worker.toml are wrong: {why}")))?;
-        let certificates =
-            keys.ca_file.as_deref().map(tls::read_certificates).transpose()?.unwrap_or_default();
-        Ok(Self { keys, certificates })
-    }
-}
-
 pub(super) struct Client {
     http: reqwest::Client,
-    settings: Settings,
+    keys: Keys,
     credential: AwsCredential,
     bucket: Bucket,
     /// The URL of the bucket, without a slash at its end.
@@ -86,26 +69,28 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(bucket: &Bucket, settings: Settings) -> Result<Self> {
+    pub(super) fn new(bucket: &Bucket, keys: Keys) -> Result<Self> {
         let refused = |why: &str| Error::Refused(format!("{why}: store={bucket}"));
-        let credential = credential(&settings.keys).ok_or_else(|| {
+        keys.check()
+            .map_err(|why| refused(&format!("the store's settings in worker.toml are wrong, {why}")))?;
+        let credential = credential(&keys).ok_or_else(|| {
             refused(
                 "the store has no valid keys, set access_key and secret_key in worker.toml, without spaces",
             )
         })?;
-        let base = bucket.url(settings.keys.virtual_hosted).ok_or_else(|| {
+        let base = bucket.url(keys.virtual_hosted).ok_or_else(|| {
             refused("the bucket and this endpoint make no host name, remove virtual_hosted from worker.toml")
         })?;
-        let proxy = choose_proxy(&base, settings.keys.proxy.as_deref(), Matcher::from_env());
+        let proxy = choose_proxy(&base, keys.proxy.as_deref(), Matcher::from_env());
 
-        let http = connector(&base, proxy.as_ref(), &settings).map_err(|error| {
+        let http = connector(&base, proxy.as_ref(), &tls::certificates(&keys)?).map_err(|error| {
             refused(&format!(
                 "can not set up a client for S3 ({error}), check ca_file and the host's CA certificates"
             ))
         })?;
         Ok(Self {
             http,
-            settings,
+            keys,
             credential,
             bucket: bucket.clone(),
             base: base.as_str().trim_end_matches('/').into(),
@@ -115,8 +100,8 @@ impl Client {
     }
 
     /// Whether a new client with these settings would do the same.
-    pub(super) fn fits(&self, settings: &Settings) -> bool {
-        self.settings == *settings && !self.has_distrusted.load(Relaxed)
+    pub(super) fn fits(&self, keys: &Keys) -> bool {
+        self.keys == *keys && !self.has_distrusted.load(Relaxed)
     }
 
     pub(super) fn failure(&self, request: &Request<'_>, reply: &Reply) -> Error {
@@ -234,7 +219,7 @@ pub(super) fn choose_proxy(base: &Url, setting: Option<&str>, environment: Match
 fn connector(
     base: &Url,
     proxy: Option<&Intercept>,
-    settings: &Settings,
+    certificates: &[CertificateDer<'static>],
 ) -> Result<reqwest::Client, Box<dyn std::error::Error>> {
     // A redirect leads to a page for people, or to a host for which the signature is wrong.
     let mut builder = reqwest::Client::builder()
@@ -254,7 +239,7 @@ fn connector(
     let has_tls =
         base.scheme() == "https" || proxy.is_some_and(|proxy| proxy.uri().scheme_str() == Some("https"));
     builder = match has_tls {
-        true => builder.tls_backend_preconfigured(tls::config(&settings.certificates)?),
+        true => builder.tls_backend_preconfigured(tls::config(certificates)?),
         false => builder.tls_certs_only([]),
     };
     Ok(builder.build()?)

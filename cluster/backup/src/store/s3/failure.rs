@@ -11,6 +11,8 @@ const CHECK_RIGHTS: &str = "check the keys in worker.toml, and that they may put
 const CHECK_REGION: &str = "check its region and its endpoint";
 const CHECK_TOKEN: &str = "check session_token in worker.toml, which must belong to the keys";
 const USE_HOST: &str = "it wants the bucket in the host name, set virtual_hosted = true in worker.toml";
+const CHECK_SCHEME: &str =
+    "the connection broke; if it always does, check the port, and whether it wants https://";
 const CHECK_REQUEST: &str = "it does not take such requests, check its endpoint and the bucket's settings";
 
 /// Codes of errors that no repetition helps against, with what does.
@@ -45,7 +47,7 @@ const REFUSALS: [(&str, &str); 21] = [
 ];
 
 /// Words in the errors of connections, with what helps. They may all pass: a proxy shows another certificate while its server is away.
-const CONNECTION_REMEDIES: [(&str, &str); 10] = [
+const CONNECTION_REMEDIES: [(&str, &str); 12] = [
     (
         "UnknownIssuer",
         "its certificate is from an unknown CA, set ca_file in worker.toml to that CA's certificate",
@@ -60,6 +62,8 @@ const CONNECTION_REMEDIES: [(&str, &str); 10] = [
     ("not valid yet", "its certificate is not valid yet, check the worker's clock"),
     ("UnsupportedCertVersion", "its certificate is of X.509 version 1, make one with a subjectAltName"),
     ("InvalidContentType", "it does not speak TLS on this port, check the port or use http://"),
+    ("invalid HTTP version", CHECK_SCHEME),
+    ("Connection reset", CHECK_SCHEME),
     ("dns error", "a host name is not found"),
     ("proxy authorization required", "the proxy wants a user and a password, check proxy in worker.toml"),
 ];

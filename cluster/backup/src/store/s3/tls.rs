@@ -1,33 +1,24 @@
 //! Which servers are trusted: those with a certificate from a CA of the host or of the store's `ca_file`, or with one that is in that file.
 
-use crate::{Error, Result};
+use crate::{Error, Keys, Result};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_name;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_platform_verifier::Verifier;
-use std::fs::File;
-use std::io::Read;
-use std::path::Path;
 use std::sync::Arc;
 
-/// Largest `ca_file`. All public CAs together have a quarter of it.
-const FILE_BYTES_MAX: u64 = 1 << 20;
-
-pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let refused = |why: &str| Error::Refused(format!("{why}: ca_file={}", path.display()));
-    let mut bytes = Vec::new();
-    File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)).map_err(|error| {
-        refused(&format!(
-            "can not read the store's certificates ({error}), let the worker's user and service read the file"
-        ))
-    })?;
-
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+/// Those of the store's `ca_file`.
+pub(super) fn certificates(keys: &Keys) -> Result<Vec<CertificateDer<'static>>> {
+    let Some(path) = &keys.ca_file else { return Ok(Vec::new()) };
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(keys.ca_text.as_bytes()).collect();
     certificates.ok().filter(|certificates| !certificates.is_empty()).ok_or_else(|| {
-        refused("the file has no certificates, give one in PEM form, which begins with -----BEGIN CERTIFICATE-----")
+        Error::Refused(format!(
+            "the file has no certificates, give one in PEM form, which begins with -----BEGIN CERTIFICATE-----: ca_file={}",
+            path.display()
+        ))
     })
 }
 
@@ -62,15 +53,19 @@ impl ServerCertVerifier for Pinning {
         use CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
         use rustls::Error::InvalidCertificate;
 
-        // The dates are the first thing that webpki checks.
-        let verdict = self.by_ca.verify_server_cert(certificate, intermediates, name, ocsp, now);
-        let is_out_of_date =
-            matches!(verdict, Err(InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })));
-        if is_out_of_date || !self.own.iter().any(|own| own[..] == certificate[..]) {
-            return verdict;
+        if !self.own.iter().any(|own| own[..] == certificate[..]) {
+            return self.by_ca.verify_server_cert(certificate, intermediates, name, ocsp, now);
         }
 
-        match verify_server_name(&ParsedCertificate::try_from(certificate)?, name) {
+        // The dates are the first thing that webpki checks.
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        if let Err(error @ InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })) =
+            verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], now, &[])
+        {
+            return Err(error);
+        }
+
+        match verify_server_name(&parsed, name) {
             Err(InvalidCertificate(NotValidForNameContext { presented, .. })) if presented.is_empty() => (),
             other => other?,
         }

@@ -71,11 +71,9 @@ async fn requests_go_through_the_proxy_to_the_bucket_in_host_or_path() {
 async fn an_error_names_the_proxy_but_not_its_password() {
     let proxy = Mock::always(reply(407, "", "")).await;
     for endpoint in ["http://s3.invalid", "https://s3.invalid"] {
-        let (_, ca_file) = certificate_file(&self_signed(&[], 2100).0);
         let keys = Keys {
             proxy: Some(format!("http://u:hush@{}", proxy.address)),
-            ca_file: Some(ca_file.path().into()),
-            ..keys()
+            ..trusting(self_signed(&[], 2100).0.pem())
         };
         let text = open("s3://b", endpoint, move || Ok(keys.clone()))
             .unwrap()
@@ -140,10 +138,8 @@ fn self_signed(names: &[&str], until: i32) -> (rcgen::Certificate, KeyPair, Cert
     (parameters.self_signed(&key).unwrap(), key, parameters)
 }
 
-fn certificate_file(certificate: &rcgen::Certificate) -> (Keys, tempfile::NamedTempFile) {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, certificate.pem()).unwrap();
-    (Keys { ca_file: Some(file.path().into()), ..keys() }, file)
+fn trusting(ca_text: String) -> Keys {
+    Keys { ca_file: Some("/ca.pem".into()), ca_text, ..keys() }
 }
 
 async fn serve(certificate: &rcgen::Certificate, key: &KeyPair) -> Mock {
@@ -161,7 +157,7 @@ async fn serve(certificate: &rcgen::Certificate, key: &KeyPair) -> Mock {
 
 /// The error of a read, or nothing.
 async fn complaint(server: &Mock, trusted: &rcgen::Certificate) -> String {
-    let (keys, _file) = certificate_file(trusted);
+    let keys = trusting(trusted.pem());
     server.store_with(keys).unwrap().get("k").await.err().map(|error| error.to_string()).unwrap_or_default()
 }
 
@@ -187,15 +183,17 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_file() {
 async fn a_private_ca_is_trusted_without_a_restart() {
     let ((ca, ca_key, ca_parameters), key) = (self_signed(&[], 2100), KeyPair::generate().unwrap());
     let certificate = parameters(&["127.0.0.1"], 2100).signed_by(&key, &Issuer::new(ca_parameters, ca_key));
-    let (server, (keys, file)) =
-        (serve(&certificate.unwrap(), &key).await, certificate_file(&self_signed(&[], 2100).0));
-    let store = server.store_with(keys).unwrap();
+    let server = serve(&certificate.unwrap(), &key).await;
+    let (file, read) = tokio::sync::watch::channel(self_signed(&[], 2100).0.pem());
+    let store =
+        open("s3://b", &format!("https://{}", server.address), move || Ok(trusting(read.borrow().clone())))
+            .unwrap();
     assert!(store.get("k").await.unwrap_err().to_string().contains("unknown CA, set ca_file"));
 
-    std::fs::write(&file, key.serialize_pem()).unwrap();
+    file.send(key.serialize_pem()).unwrap();
     assert!(matches!(store.prepare().await, Err(Error::Refused(text)) if text.contains("no certificates")));
 
-    std::fs::write(&file, ca.pem()).unwrap();
+    file.send(ca.pem()).unwrap();
     store.prepare().await.unwrap();
     assert_eq!(store.get("k").await, Ok(Some(DATA)));
 }
