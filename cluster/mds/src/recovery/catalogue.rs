@@ -8,7 +8,6 @@ use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::rows::Key;
 use spline_types::ChunkserverId;
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// As many as data has replicas by default.
@@ -73,12 +72,20 @@ pub async fn newer(
     Ok(cache.as_ref().map(|(last, _)| last).filter(|last| last.revision > kept).cloned())
 }
 
-/// The chunkservers that keep the catalogue: the oldest that are up and stay, in distinct zones as far as there are some.
+/// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and in distinct zones as far as there are some.
 pub(super) fn keepers(state: &MetaState, is_up: impl Fn(ChunkserverId) -> bool) -> Vec<ChunkserverId> {
-    let mut zones = BTreeSet::new();
+    let hosts = state.hosts_by_chunkserver();
     let able = state.chunkservers().filter(|server| !server.gone && !server.draining && is_up(server.id));
-    let (first, further): (Vec<_>, Vec<_>) = able.partition(|server| zones.insert(server.zone.as_str()));
-    first.into_iter().chain(further).take(KEEPERS).map(|server| server.id).collect()
+    let (mut able, mut keepers): (Vec<_>, Vec<_>) = (able.collect(), Vec::new());
+    while keepers.len() < KEEPERS && !able.is_empty() {
+        let shares = |at: &usize| {
+            let host = keepers.iter().any(|(id, _)| hosts.get(id) == hosts.get(&able[*at].id));
+            (host, keepers.iter().any(|(_, zone)| *zone == &able[*at].zone))
+        };
+        let best = able.remove((0..able.len()).min_by_key(shares).unwrap_or(0));
+        keepers.push((best.id, &best.zone));
+    }
+    keepers.into_iter().map(|(id, _)| id).collect()
 }
 
 async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refusal> {
