@@ -7,6 +7,7 @@ use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, ensure};
 use spline_harness::{Cluster, wait_until};
 use std::fs;
+use std::io::{ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
@@ -36,19 +37,51 @@ pub fn damage(cluster: &Cluster, chunkserver: usize, number: u64) -> anyhow::Res
     Ok(file.write_all_at(&[bytes[100] ^ 4], offset + 100)?)
 }
 
+/// Changes one bit in each copy of these blocks that a chunkserver has, and returns their number. It may be writing meanwhile.
+///
+/// # Errors
+/// Those of the system.
+pub fn rot(cluster: &Cluster, chunkserver: usize, blocks: &[Vec<u8>]) -> anyhow::Result<usize> {
+    let mut count = 0;
+    for slab in fs::read_dir(cluster.data_dir(chunkserver).join("pool"))? {
+        let mut file = match fs::File::options().read(true).write(true).open(slab?.path()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            file => file?,
+        };
+        let mut content = Vec::new();
+        file.read_to_end(&mut content)?;
+        for (place, found) in content.chunks_exact(block::BYTES).enumerate() {
+            if blocks.iter().any(|block| block == found) {
+                file.write_all_at(&[found[100] ^ 4], (place * block::BYTES + 100) as u64)?;
+                count += 1;
+            }
+        }
+    }
+    Ok(count)
+}
+
 /// Checks that all replicas are the same, and that no block was ever damaged. Clients would notice neither: they read from leaders, which
 /// mend what they find.
 ///
 /// # Errors
 /// What a check of all disks has found, or a chunkserver has logged.
 pub fn check_all_sound(cluster: &mut Cluster) -> anyhow::Result<()> {
+    check_sound_except(cluster, None)
+}
+
+/// As [`check_all_sound`], but the `rotten` chunkserver may have mended blocks.
+///
+/// # Errors
+/// As there.
+pub fn check_sound_except(cluster: &mut Cluster, rotten: Option<usize>) -> anyhow::Result<()> {
     cluster.wait_until_led()?;
     // A replica that is still catching up can not be compared yet.
     wait_until("a check of all disks", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
-    for server in &cluster.chunkservers {
+    for (at, server) in cluster.chunkservers.iter().enumerate() {
         let log = server.log()?;
         let found = log.lines().find(|line| {
-            ["is damaged", "damaged block", "has other data"].iter().any(|text| line.contains(text))
+            let is_damage = ["is damaged", "damaged block"].iter().any(|text| line.contains(text));
+            line.contains("has other data") || (is_damage && Some(at) != rotten)
         });
         ensure!(found.is_none(), "{}: {found:?}", server.name());
     }

@@ -1,16 +1,18 @@
 //! Clients that write stamps into the cells of a volume, discard and read them, and keep its [`Timeline`].
 //!
-//! Cells have three sizes, because the store treats each differently: a sector, a block, and a whole slot.
+//! Cells have three sizes, because the store treats each differently: a sector, a block, and a whole slot. Each sector or block
+//! ends in its own crc32c, as those of some file systems do. So all versions of a block have one checksum.
 
+use crate::block;
 use crate::timeline::Timeline;
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::{Export, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -40,9 +42,44 @@ fn place(cell: usize) -> (u64, u32) {
     ((((cell / CHUNK_CELLS) as u64) << 24) + offset, length)
 }
 
+/// The bytes of a cell of this length. Stamp 0 stands for zeros.
+pub fn content(stamp: u64, length: usize) -> Vec<u8> {
+    let mut unit = stamp.to_le_bytes().repeat(length.min(block::BYTES) / 8);
+    if let Some((body, sum)) = unit.split_last_chunk_mut().filter(|_| stamp != 0) {
+        *sum = crc32c(body).to_le_bytes();
+    }
+    unit.repeat(length.div_ceil(block::BYTES))
+}
+
+fn crc32c(bytes: &[u8]) -> u32 {
+    static TABLE: LazyLock<[u32; 256]> = LazyLock::new(|| {
+        std::array::from_fn(|byte| (0..8).fold(byte as u32, |sum, _| (sum >> 1) ^ ((sum & 1) * 0x82f6_3b78)))
+    });
+    let table = &*TABLE;
+    !bytes.iter().fold(u32::MAX, |sum, byte| (sum >> 8) ^ table[usize::from(sum as u8 ^ byte)])
+}
+
 fn stamp_of(cell: usize, bytes: &[u8]) -> anyhow::Result<u64> {
-    ensure!(bytes[8..] == bytes[..bytes.len() - 8], "a cell holds what no write made: cell={cell}");
-    Ok(u64::from_le_bytes(bytes[..8].try_into()?))
+    let stamp = u64::from_le_bytes(bytes[..8].try_into()?);
+    ensure!(bytes == content(stamp, bytes.len()), "a cell holds what no write made: cell={cell}");
+    Ok(stamp)
+}
+
+/// As [`read_all`], with a request for each cell. `None` stands for an I/O error.
+///
+/// # Errors
+/// If a read fails in another way, or a cell is torn.
+pub fn read_each(export: &Export) -> anyhow::Result<Vec<Option<u64>>> {
+    let (mut client, mut stamps) =
+        (Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, Vec::new());
+    for (cell, (offset, length)) in (0..CELLS).map(place).enumerate() {
+        stamps.push(match client.call(Kind::Read, offset, length, &[])? {
+            (0, read) => Some(stamp_of(cell, &read)?),
+            (errno::EIO, _) => None,
+            (errno, _) => anyhow::bail!("client got an error: errno={errno} cell={cell}"),
+        });
+    }
+    client.close().map(|()| stamps)
 }
 
 /// Reads the stamps of all cells of an export.
@@ -94,7 +131,7 @@ impl Shared {
             let (cell, kind) = first.next().unwrap_or((cell, kinds[random.random_range(0..kinds.len())]));
             let (offset, length) = place(cell);
             let stamp = if kind == Kind::Write { NEXT_STAMP.fetch_add(1, SeqCst) } else { 0 };
-            let data = stamp.to_le_bytes().repeat(if stamp == 0 { 0 } else { length as usize / 8 });
+            let data = if stamp == 0 { Vec::new() } else { content(stamp, length as usize) };
             let begun = Instant::now();
             if kind != Kind::Read {
                 self.timeline().begin(cell, stamp, begun);
@@ -178,5 +215,19 @@ impl StampLoad {
         })?;
         self.lanes.drain(..).try_for_each(|lane| lane.join().map_err(|_| anyhow!("a client panicked"))?)?;
         Ok(std::mem::replace(&mut self.timeline(), Timeline::new(&[], Instant::now())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_versions_of_a_block_have_one_checksum() {
+        assert_eq!(crc32c(b"123456789"), 0xe306_9283);
+        let [one, other] = [1, 2].map(|stamp| content(stamp, block::BYTES));
+        assert!(one != other && crc32c(&one) == crc32c(&other));
+        assert_eq!(stamp_of(0, &other).expect("is whole"), 2);
+        assert!(stamp_of(0, &[one, other].concat()).is_err(), "parts of two writes");
     }
 }

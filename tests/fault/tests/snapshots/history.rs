@@ -1,20 +1,24 @@
-//! Cuts amid upgrades, takeovers, kills, rebuilds, rollbacks, clones, backups and deletions in random order, while clients write stamps.
+//! Cuts amid upgrades, takeovers, kills, rebuilds, rollbacks, clones, backups, deletions, damage and restores of old metadata in random
+//! order, while clients write stamps.
 //!
 //! Checks `cut_is_a_point`, `snapshot_never_changes`, `clone_is_its_model`, `backup_restores` and `space_comes_back`. `SPLINE_SEED` sets the
 //! order of the steps, and `SPLINE_SOAK_SECONDS` the duration.
 
 mod late;
+mod restore;
 mod steps;
 
 use anyhow::{Context, anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use spline_fault::disk::check_all_sound;
+use restore::Origin;
+use spline_fault::disk::check_sound_except;
 use spline_fault::operator::{insist, list};
 use spline_fault::stamps::{self, CELLS, StampLoad, VOLUME_BYTES};
 use spline_fault::timeline::{Timeline, Window};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::tool::Tool;
 use spline_harness::{Cluster, Export, Process, Shape, seed, soak_time, wait_calmly};
 use std::io::Write;
 use std::path::PathBuf;
@@ -30,6 +34,10 @@ const STEPS_MIN: usize = 4;
 const CUTS: usize = 3;
 /// Beyond so many snapshots, random ones are deleted.
 const SNAPSHOTS_MAX: usize = 12;
+/// Most space that the cluster's directory may take, MiB. More means that something is never deleted.
+const SPACE_MAX: u64 = 2 << 10;
+/// The only chunkserver whose blocks rot. So each block has two sound replicas, and damage on the others is a defect.
+const ROTTING: usize = 2;
 const STORE: &str = "store";
 const USED: &str = "spline_chunkserver_used_bytes";
 
@@ -39,6 +47,7 @@ struct Disk {
     export: Export,
     /// Which of the two gateways serves it.
     side: usize,
+    origin: Origin,
 }
 
 /// A snapshot or a backup, and what it held when it was first read.
@@ -46,6 +55,16 @@ struct Disk {
 struct Kept {
     name: String,
     stamps: Vec<u64>,
+    /// That of its volume.
+    origin: Origin,
+    /// When it was made, by the counter of names.
+    cut: u64,
+}
+
+impl Kept {
+    fn volume(&self) -> &str {
+        self.name.split('@').next().unwrap_or_default()
+    }
 }
 
 /// The names of the snapshots of one cut, each with the index of its disk.
@@ -61,14 +80,21 @@ struct Stage {
     // After the other processes, because they print logs from its directory when they are dropped.
     cluster: Cluster,
     random: StdRng,
+    is_soak: bool,
     names: u64,
+    /// When the metadata was last copied, by the counter of names.
+    copied: u64,
+    restores: usize,
+    lost_cells: usize,
+    rotten_blocks: usize,
     cuts: usize,
     refused: usize,
     most_used: f64,
+    most_mib: u64,
 }
 
 impl Stage {
-    fn new(seed: u64) -> anyhow::Result<Self> {
+    fn new(seed: u64, is_soak: bool) -> anyhow::Result<Self> {
         Process::adopt_orphans()?;
         // So little log that replicas which were away often need a copy.
         let shape = Shape {
@@ -84,6 +110,7 @@ impl Stage {
             ([cluster.start_worker("")?, cluster.start_worker("")?], [cluster.gateway_socket(), other]);
         cluster.add_store(STORE)?;
         let (disks, snapshots, backups, names, cuts, refused, most_used) = Default::default();
+        let (copied, restores, lost_cells, rotten_blocks, most_mib) = Default::default();
         let random = StdRng::seed_from_u64(seed);
         let mut stage = Self {
             disks,
@@ -94,18 +121,30 @@ impl Stage {
             gateways,
             cluster,
             random,
+            is_soak,
             names,
+            copied,
+            restores,
+            lost_cells,
+            rotten_blocks,
             cuts,
             refused,
             most_used,
+            most_mib,
         };
-        for side in 0..2 {
-            let name = stage.name("volume");
-            stage.cluster.create_volume(&name, &VOLUME_BYTES.to_string())?;
-            let disk = stage.serve(&name, side, &[0; CELLS])?;
-            stage.disks.push(disk);
-        }
+        stage.add_disk(0)?;
+        stage.copy_metadata()?;
+        stage.add_disk(1)?;
         Ok(stage)
+    }
+
+    /// Puts an empty volume in a free place.
+    fn add_disk(&mut self, at: usize) -> anyhow::Result<()> {
+        let name = self.name("volume");
+        self.spline(&["volume", "create", &name, &VOLUME_BYTES.to_string()])?;
+        let disk = self.serve(&name, at, &[0; CELLS], Origin { created: self.names, ..Origin::default() })?;
+        self.disks.insert(at, disk);
+        Ok(())
     }
 
     fn name(&mut self, kind: &str) -> String {
@@ -118,10 +157,10 @@ impl Stage {
     }
 
     /// Starts clients on a volume, which must have these stamps.
-    fn serve(&mut self, name: &str, side: usize, stamps: &[u64]) -> anyhow::Result<Disk> {
+    fn serve(&mut self, name: &str, side: usize, stamps: &[u64], origin: Origin) -> anyhow::Result<Disk> {
         let export = Export::start(self.cluster.dir(), &self.gateways[side], name, false)?;
         let load = StampLoad::start(&export, Timeline::new(stamps, Instant::now()), self.random.random())?;
-        Ok(Disk { load, export, side })
+        Ok(Disk { load, export, side, origin })
     }
 
     fn read(&mut self, name: &str) -> anyhow::Result<Vec<u64>> {
@@ -161,7 +200,12 @@ impl Stage {
                 .timeline()
                 .point(&stamps, window)
                 .map_err(|why| anyhow!("{why} snapshot={name}"))?;
-            self.snapshots.push(Kept { name, stamps });
+            self.snapshots.push(Kept {
+                name,
+                stamps,
+                origin: self.disks[disk].origin.clone(),
+                cut: self.names,
+            });
         }
         self.cuts += 1;
         Ok(())
@@ -203,11 +247,22 @@ impl Stage {
         }
         self.happen(step)?;
         self.most_used = self.most_used.max(self.cluster.metric_of_all(USED));
+        if self.is_soak {
+            self.check_space()?;
+        }
         while self.snapshots.len() > SNAPSHOTS_MAX {
             let kept = self.snapshots.swap_remove(self.random.random_range(0..self.snapshots.len()));
             self.check_unchanged(&kept)?;
             self.spline(&["snapshot", "rm", &kept.name, "--yes"])?;
         }
+        Ok(())
+    }
+
+    fn check_space(&mut self) -> anyhow::Result<()> {
+        // du fails if a file is deleted under it, but still prints the sum.
+        let said = Tool::new("sh").args(["-c", "du -sm . | cut -f1"]).within(self.cluster.dir()).run()?;
+        self.most_mib = self.most_mib.max(said.trim().parse()?);
+        ensure!(self.most_mib <= SPACE_MAX, "the cluster takes too much space: mib={}", self.most_mib);
         Ok(())
     }
 
@@ -222,7 +277,7 @@ impl Stage {
         while let Some(backup) = self.backups.pop() {
             self.retire(backup)?;
         }
-        check_all_sound(&mut self.cluster)?;
+        check_sound_except(&mut self.cluster, (self.rotten_blocks > 0).then_some(ROTTING))?;
         for volume in list(&self.spline(&["volume", "ls"])?) {
             self.remove(volume["name"].as_str().context("a name")?)?;
         }
@@ -262,7 +317,7 @@ fn random_steps_keep_the_invariants() {
         round.shuffle(&mut random);
         round
     });
-    let (mut stage, mut done) = (Stage::new(seed).expect("clients at work"), Vec::new());
+    let (mut stage, mut done) = (Stage::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
     let end = Instant::now() + time;
     let steps = rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
     let followed =
@@ -270,11 +325,12 @@ fn random_steps_keep_the_invariants() {
     let left = followed
         .and_then(|()| stage.finish().context("in the end"))
         .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
-    let Stage { cuts, refused, most_used, .. } = stage;
+    let Stage { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } = stage;
     // Not with a macro, because the test harness would hide the output of a successful test.
     let _ = writeln!(
         std::io::stderr(),
-        "\nhistory: seed={seed} steps={} cuts={cuts} repeated={refused} most_bytes={most_used} left_bytes={left} violations=0",
+        "\nhistory: seed={seed} steps={} cuts={cuts} repeated={refused} restores={restores} lost_cells={lost_cells} \
+         rotten_blocks={rotten_blocks} most_bytes={most_used} most_mib_on_disk={most_mib} left_bytes={left} violations=0",
         done.len()
     );
 }

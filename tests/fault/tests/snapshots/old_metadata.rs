@@ -53,6 +53,12 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     connect(&open)?.succeed(Kind::Write, 0, 4096, &[4; 4096])?;
     let closed = cluster.spline(&["clone", "disk@old", "closed"])?["volume"]["id"].clone();
     write(&cluster, "closed", 0, &[5; 4096])?;
+    // Its parent has no segment where it is written, and nobody reads or writes that parent after the cut.
+    cluster.create_volume("base", "1M")?;
+    write(&cluster, "base", 0, &vec![7; SIZE])?;
+    cluster.spline(&["snapshot", "create", "base@gold"])?;
+    let beside = cluster.spline(&["clone", "base@gold", "beside", "--size", "2G"])?["volume"]["id"].clone();
+    write(&cluster, "beside", 1 << 30, &[8; 4096])?;
     cluster.spline(&["clone", "disk@new", "untouched"])?;
     wait_until("the deletion and the catalogue", RECOVERY_LIMIT, || {
         let is_freed = cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == 2 * SIZE;
@@ -75,6 +81,9 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
         guest.succeed(Kind::Read, 0, 4096, &[])?;
     }
     close(&cluster, lost)?;
+    let lost = cluster.export(&format!("found-{beside}"), true)?;
+    ensure!(connect(&lost)?.succeed(Kind::Read, 0, 4096, &[]).is_err(), "zeros in place of the parent");
+    close(&cluster, lost)?;
 
     let catalogue = wait_until("the catalogue of before to be set aside", RECOVERY_LIMIT, || {
         let is_aside =
@@ -86,6 +95,10 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     close(&cluster, open)?;
     for (name, first, rest) in [("open", 6, 3), ("closed", 5, 2), ("untouched", 3, 3)] {
         reads(&cluster, name, first, rest)?;
+    }
+    let beside = cluster.export("beside", true)?;
+    for (offset, byte) in [(0, 7), (1 << 30, 8)] {
+        ensure!(connect(&beside)?.succeed(Kind::Read, offset, 4096, &[])? == [byte; 4096], "offset={offset}");
     }
     cluster.spline(&["snapshot", "rollback", "disk@old", "--force"])?;
     reads(&cluster, "disk", 2, 2)

@@ -1,19 +1,25 @@
 //! What happens to the cluster and its volumes while snapshots are cut.
 
-use super::{Disk, Kept, STORE, Stage, late};
+use super::{Disk, Kept, Origin, ROTTING, STORE, Stage, late};
 use crate::stage::close;
 use anyhow::Context;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
+use spline_fault::block;
+use spline_fault::disk::{check_sound_except, rot};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::operator::pull_disk;
-use spline_fault::stamps::StampLoad;
+use spline_fault::stamps::{self, StampLoad};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::Export;
 use std::time::Instant;
 
 /// Beyond so many backups, random ones are deleted.
 const BACKUPS_MAX: usize = 3;
+/// A clone with so many layers is flattened unasked.
+const LAYERS_FLATTENED: u64 = 4;
+/// Cells that rot in one step.
+const ROTTEN_CELLS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
@@ -35,12 +41,17 @@ pub(super) enum Step {
     Flatten,
     /// Two backups of a volume, one after the other.
     BackUp,
-    /// A volume is deleted, and a lazy clone of any backup takes its place.
+    /// A volume is deleted, and a lazy clone of any backup takes its place. It may be flattened.
     Restore,
+    /// Blocks rot on one chunkserver, while another one lags.
+    Rot,
+    CopyMetadata,
+    /// The last copy is restored.
+    RestoreMetadata,
 }
 
 impl Step {
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 16] = [
         Self::UpgradeGateway,
         Self::KillGateway,
         Self::TakeOver,
@@ -54,6 +65,9 @@ impl Step {
         Self::Flatten,
         Self::BackUp,
         Self::Restore,
+        Self::Rot,
+        Self::CopyMetadata,
+        Self::RestoreMetadata,
     ];
 }
 
@@ -97,12 +111,14 @@ impl Stage {
                 let kept = self.snapshot_of(disk)?;
                 let volume = self.stop(disk)?;
                 self.spline(&["snapshot", "rollback", &kept.name, "--yes"])?;
-                self.resume(disk, &volume, &kept)
+                self.resume(disk, &volume, &kept, kept.origin.clone())
             }
             Step::Clone | Step::Flatten => {
                 let (kept, clone) = (self.snapshot_of(server % 2)?, self.name("clone"));
-                self.spline(&["clone", &kept.name, &clone])?;
-                self.replace(disk, &clone, &kept)?;
+                let layers = self.spline(&["clone", &kept.name, &clone])?["volume"]["layers"].as_u64();
+                let may_be_flat =
+                    matches!(step, Step::Flatten) || layers.context("layers")? >= LAYERS_FLATTENED;
+                self.replace(disk, &clone, &kept, kept.origin.restored, may_be_flat)?;
                 self.cut_beside(|stage| match step {
                     Step::Flatten => stage
                         .spline(&["flatten", &clone, "--no-wait"])
@@ -121,10 +137,32 @@ impl Stage {
                 self.back_up(newest)?;
                 let kept = self.backups.choose(&mut self.random).context("a backup")?.clone();
                 self.spline(&["backup", "restore", &kept.name, &clone, "--lazy"])?;
-                self.replace(disk, &clone, &kept)?;
+                let is_flattened = self.random.random();
+                self.replace(disk, &clone, &kept, self.names, is_flattened)?;
+                if is_flattened {
+                    self.spline(&["flatten", &clone, "--no-wait"])?;
+                }
                 self.cut_beside(|stage| stage.workers[disk].restart())
             }
+            Step::Rot => self.rot(disk, server % ROTTING),
+            Step::CopyMetadata => self.copy_metadata(),
+            Step::RestoreMetadata => self.restore_metadata(),
         }
+    }
+
+    /// The `lagging` chunkserver has older versions of the rotten blocks, with the same checksums.
+    fn rot(&mut self, disk: usize, lagging: usize) -> anyhow::Result<()> {
+        self.cut_beside(|stage| stage.cluster.chunkservers[lagging].kill9())?;
+        let mut newest = stamps::read_all(&self.disks[disk].export)?;
+        newest.sort_unstable();
+        let chosen = newest.iter().rev().step_by(3).take(ROTTEN_CELLS).filter(|stamp| **stamp != 0);
+        let blocks: Vec<_> = chosen.map(|stamp| stamps::content(*stamp, block::BYTES)).collect();
+
+        self.cut_beside(|stage| {
+            stage.cluster.chunkservers[lagging].start()?;
+            rot(&stage.cluster, ROTTING, &blocks).map(|count| stage.rotten_blocks += count)
+        })?;
+        check_sound_except(&mut self.cluster, Some(ROTTING))
     }
 
     fn take_over(&mut self, at: usize) -> anyhow::Result<()> {
@@ -138,7 +176,7 @@ impl Stage {
         let mut timeline = old.load.finish()?;
         timeline.taken(&during);
         let load = StampLoad::start(&export, timeline, self.random.random())?;
-        self.disks.insert(at, Disk { load, export, side });
+        self.disks.insert(at, Disk { load, export, side, origin: old.origin });
         Ok(())
     }
 
@@ -155,40 +193,54 @@ impl Stage {
     }
 
     /// Ends the clients of a disk and closes its volume, whose name is returned.
-    fn stop(&mut self, at: usize) -> anyhow::Result<String> {
+    pub(super) fn stop(&mut self, at: usize) -> anyhow::Result<String> {
         let Disk { mut load, export, .. } = self.disks.remove(at);
         load.finish()?;
         let volume = export.volume.clone();
         close(&self.cluster, export).map(|()| volume)
     }
 
-    fn resume(&mut self, at: usize, volume: &str, content: &Kept) -> anyhow::Result<()> {
+    pub(super) fn resume(
+        &mut self,
+        at: usize,
+        volume: &str,
+        content: &Kept,
+        origin: Origin,
+    ) -> anyhow::Result<()> {
         let disk = self
-            .serve(volume, at, &content.stamps)
+            .serve(volume, at, &content.stamps, origin)
             .with_context(|| format!("volume={volume} from={}", content.name))?;
         self.disks.insert(at, disk);
         Ok(())
     }
 
-    fn replace(&mut self, at: usize, clone: &str, content: &Kept) -> anyhow::Result<()> {
+    fn replace(
+        &mut self,
+        at: usize,
+        clone: &str,
+        content: &Kept,
+        restored: u64,
+        may_be_flat: bool,
+    ) -> anyhow::Result<()> {
         let old = self.stop(at)?;
         self.remove(&old)?;
-        self.resume(at, clone, content)
+        let origin = Origin { created: self.names, restored, inherited: content.stamps.clone(), may_be_flat };
+        self.resume(at, clone, content, origin)
     }
 
     /// Deletes a volume with its snapshots.
     pub(super) fn remove(&mut self, volume: &str) -> anyhow::Result<()> {
-        self.snapshots.retain(|kept| kept.name.split('@').next() != Some(volume));
+        self.snapshots.retain(|kept| kept.volume() != volume);
         self.spline(&["volume", "rm", volume, "--snapshots", "delete", "--yes"]).map(drop)
     }
 
-    fn back_up(&mut self, Kept { name, stamps }: Kept) -> anyhow::Result<()> {
-        let name = self.spline(&["backup", "create", &name, "--to", STORE])?["id"]
+    fn back_up(&mut self, snapshot: Kept) -> anyhow::Result<()> {
+        let name = self.spline(&["backup", "create", &snapshot.name, "--to", STORE])?["id"]
             .as_str()
             .context("an id")?
             .to_owned();
         self.backups.retain(|kept| kept.name != name);
-        self.backups.push(Kept { name, stamps });
+        self.backups.push(Kept { name, ..snapshot });
         while self.backups.len() > BACKUPS_MAX {
             let backup = self.backups.swap_remove(self.random.random_range(0..self.backups.len()));
             self.retire(backup)?;
@@ -197,8 +249,8 @@ impl Stage {
     }
 
     /// Checks that a backup restores, and deletes it.
-    pub(super) fn retire(&mut self, Kept { name: id, stamps }: Kept) -> anyhow::Result<()> {
-        let restored = Kept { name: self.name("restored"), stamps };
+    pub(super) fn retire(&mut self, backup: Kept) -> anyhow::Result<()> {
+        let (id, restored) = (backup.name.clone(), Kept { name: self.name("restored"), ..backup });
         self.spline(&["backup", "restore", &id, &restored.name, "--wait"])?;
         self.spline(&["backup", "rm", &id, "--yes"])?;
         self.spline(&["backup", "sweep", STORE, "--no-wait"])?;
