@@ -183,7 +183,11 @@ impl Stage {
 
     fn check_remains(&mut self, name: &str, kept: &Kept, may_lose_layer: bool) -> anyhow::Result<()> {
         let export = Export::start(self.cluster.dir(), &self.gateways[0], name, true)?;
-        let found = stamps::read_each(&export).with_context(|| format!("name={name}"))?;
+        let found = match may_lose_layer {
+            true => stamps::read_each(&export),
+            false => stamps::read_all(&export).map(|all| all.into_iter().map(Some).collect()),
+        };
+        let found = found.with_context(|| format!("after a restore: name={name} was={}", kept.name))?;
         for (cell, (found, wanted)) in found.into_iter().zip(&kept.stamps).enumerate() {
             let may_fail = may_lose_layer && kept.origin.inherited.get(cell) == Some(wanted);
             ensure!(
@@ -226,7 +230,8 @@ impl Before {
     fn may_lose_layer(&self, snapshot: &Kept, known: u64) -> bool {
         let Origin { created, restored, may_be_flat, .. } = snapshot.origin;
         let is_closed = self.closed.iter().any(|closed| closed.content.name == snapshot.volume());
-        restored > known || (created > known && (is_closed || may_be_flat))
+        restored > known
+            || (created > known && !snapshot.origin.inherited.is_empty() && (is_closed || may_be_flat))
     }
 }
 
