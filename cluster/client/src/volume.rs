@@ -358,7 +358,7 @@ impl<N: Network> Session<N> {
                     if let Some(leader) = leader_hint.filter(|&leader| leader != server) {
                         self.routes.believe(span.copyset, leader);
                     }
-                    tracing::debug!(chunk = %span.chunk, copyset = %span.copyset, chunkserver = %server,
+                    tracing::debug!(chunk = %span.chunk, copyset = %span.copyset, chunkserver = %server, %address,
                         reason = reason.name(), "span tries another replica");
                 }
                 Step::Later { reason } => {
@@ -413,12 +413,16 @@ impl<N: Network> Session<N> {
     async fn pause(&self, span: &Span, progress: &mut Progress) {
         let waited = progress.started.elapsed();
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
-            let remedy = match span.copyset {
-                CopysetId::WORKERS => "a backup; check that a worker runs and reaches the store",
-                _ => "its copyset; check that its chunkservers run",
-            };
-            tracing::warn!(chunk = %span.chunk, copyset = %span.copyset, op = span.op.name(), ?waited,
-                asked = ?progress.asked, "span waits for {remedy}");
+            let (chunk, op, addresses) = (span.chunk, span.op.name(), self.routes.addresses(span.copyset));
+            match span.copyset {
+                CopysetId::WORKERS => tracing::warn!(%chunk, op, ?waited, workers = %addresses,
+                    "span waits for a backup; check that a worker runs, that this host reaches it at its address, and that it reaches the \
+                     store"),
+                copyset => {
+                    tracing::warn!(%chunk, %copyset, op, ?waited, asked = ?progress.asked, members = %addresses,
+                    "span waits for its copyset; check that its chunkservers run, and that this host reaches them")
+                }
+            }
         }
         let pause = until(progress.backoff.pause(&mut rand::rng()), progress.give_up_at);
         let pause = pause.saturating_duration_since(Instant::now());
