@@ -12,7 +12,7 @@
 //! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends each span until it is answered) →
 //! `route` (which chunkserver) → `attempt` (fence tag) → `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out,
 //! before the first span or in the background. [`meta`] has the types for calls to the metadata server, `metrics` counts.
-//! `testimony` keeps what restored metadata must be told.
+//! `testimony` keeps what restored metadata must be told. `waits` shows a caller which copysets hold it up.
 //!
 //! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`], [`flatten`] and [`writer`] serve the worker
 //! and the command line too; `renewing` keeps their leases. [`waiter`] reads a volume whose session another gateway has.
@@ -35,6 +35,7 @@ mod retry;
 mod route;
 mod testimony;
 mod transport;
+mod waits;
 
 pub use client::{ClientConfig, ClusterClient};
 pub use fencing::NotFenced;
@@ -44,4 +45,5 @@ pub use meta::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, S
 pub use snapshot::SnapshotReader;
 pub use volume::{Span, SpanAnswer, VolumeClient};
 pub use waiter::Waiter;
+pub use waits::Waits;
 pub use writer::VolumeWriter;

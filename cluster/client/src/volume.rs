@@ -16,6 +16,7 @@ use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::testimony::Testimony;
 use crate::transport::{Network, Transport};
+use crate::waits::Wait;
 use bytes::Bytes;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent, Fault,
@@ -239,6 +240,8 @@ struct Progress {
     /// When the span fails if there is no answer by then.
     give_up_at: Option<Instant>,
     told: bool,
+    /// From the first pause on.
+    wait: Option<Arc<Wait>>,
 }
 
 impl<N: Network> Session<N> {
@@ -326,6 +329,7 @@ impl<N: Network> Session<N> {
             started,
             give_up_at,
             told: false,
+            wait: None,
         };
         let result = loop {
             // Rule 1 of no_late_duplicate.
@@ -411,6 +415,9 @@ impl<N: Network> Session<N> {
 
     /// Pauses. Afterwards all replicas may be asked again.
     async fn pause(&self, span: &Span, progress: &mut Progress) {
+        if progress.wait.is_none() {
+            progress.wait = Wait::begin(span.copyset, progress.started);
+        }
         let waited = progress.started.elapsed();
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
             let (chunk, op, addresses) = (span.chunk, span.op.name(), self.routes.addresses(span.copyset));
