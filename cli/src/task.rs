@@ -194,12 +194,12 @@ impl Waiting {
 
 fn tell_trouble(task: &Task, output: Output) {
     if task.ended_unix_ms == 0 && !task.error.is_empty() {
-        let how = if task.state == "waiting" { "waits" } else { "was begun again" };
+        let how = if task.state == "waiting" || task.stalled { "waits" } else { "was begun again" };
         output.warn(&format!("task {} {how}: {}", task.id, task.error));
     }
 }
 
-/// Fails if the task has failed, was cancelled, or has found damage.
+/// Fails if the task has failed, was cancelled, or has found damaged or archived objects.
 pub(crate) fn judge(task: &Task) -> anyhow::Result<()> {
     let why = if task.error.is_empty() { String::new() } else { format!(": {}", task.error) };
     match &*task.state {
@@ -207,10 +207,20 @@ pub(crate) fn judge(task: &Task) -> anyhow::Result<()> {
         "cancelled" => bail!("task {} ({}) was cancelled{why}", task.id, title(task)),
         _ => {}
     }
-    let damaged = task.outcome.as_ref().map_or(0, |outcome| outcome.damaged_objects);
+
+    let TaskOutcome { damaged_objects: damaged, archived_objects: archived, hurt, .. } =
+        task.outcome.clone().unwrap_or_default();
+    // A read-only store keeps no marks, so its listing does not show them.
+    let hurt = if hurt.is_empty() { String::new() } else { format!(" backups={}", hurt.join(",")) };
     ensure!(
         damaged == 0,
-        "backups are damaged; `spline backup ls` shows which, and the next backup of their volume is sound again: objects={damaged}"
+        "backups are damaged; `spline backup ls` shows which, and the next backup of their volume is sound again: objects={damaged}{hurt}"
+    );
+    ensure!(
+        archived == 0,
+        "backups can not be restored while their objects are archived; remove the lifecycle rule that archives them, and the next \
+         backup of each volume sends that data again: store={} objects={archived}",
+        task.store
     );
     Ok(())
 }
@@ -224,7 +234,7 @@ fn describe(task: &Task) -> String {
     let Task { id, target, backup, .. } = task;
     let progress = task.progress.clone().unwrap_or_default();
     let (read, sent) = (ByteSize(progress.read_bytes), ByteSize(progress.sent_bytes));
-    let TaskOutcome { base, objects, removed_bytes, damaged_objects, .. } =
+    let TaskOutcome { base, objects, removed_bytes, damaged_objects, archived_objects, .. } =
         task.outcome.clone().unwrap_or_default();
     match &*task.kind {
         _ if task.ended_unix_ms == 0 => {
@@ -238,6 +248,9 @@ fn describe(task: &Task) -> String {
             format!("backup {backup} of {target} ({how}): read {read}, sent {sent}")
         }
         "sweep" => format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes)),
+        "verify" if objects + damaged_objects + archived_objects == 0 => {
+            format!("verified nothing in {target}: no backup with data was found")
+        }
         "verify" => format!("verified {target}: read {objects} objects, {read}; {damaged_objects} damaged"),
         _ => format!("done: {}", title(task)),
     }

@@ -3,18 +3,17 @@
 //! Called by `main`. Must not know how a store is laid out, or its keys: a worker does all that needs the store.
 
 pub mod list;
+pub mod restore;
 pub mod store;
 
-use crate::args::value;
 use crate::mds::MdsClient;
 use crate::output::{Output, WrongUsage};
-use crate::progress::ProgressFlags;
 use crate::task::{self, Waiting};
 use crate::{confirm, schedule};
 use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
-use spline_types::{ByteSize, SnapshotName, VolumeName};
+use spline_types::{SnapshotName, VolumeName};
 
 /// Commands on backups of volumes.
 #[derive(clap::Subcommand, Debug)]
@@ -29,7 +28,7 @@ pub enum VolumeBackupCommand {
     Ls(list::Wanted),
     /// Make a new volume from a backup. It can be used at once, while a worker copies its data
     #[command(after_help = "Example:\n  spline backup restore 5f3a9c01d2e4b678 vm1-again --wait")]
-    Restore(Restore),
+    Restore(restore::Wanted),
     /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its space
     #[command(after_help = "Example:\n  spline backup rm 5f3a9c01d2e4b678 --yes")]
     Rm(Removal),
@@ -98,30 +97,6 @@ struct Which {
     store: Option<String>,
 }
 
-/// What to restore.
-#[derive(clap::Args, Debug)]
-pub struct Restore {
-    #[command(flatten)]
-    backup: Which,
-    /// The name of the new volume
-    #[arg(value_parser = value::new_volume)]
-    volume: VolumeName,
-    /// Make the volume larger than the backup
-    #[arg(long)]
-    size: Option<ByteSize>,
-    /// Copy nothing. The volume needs a worker and the store until `spline flatten`
-    #[arg(long)]
-    lazy: bool,
-    /// Return only when all data is in the cluster. Ctrl-C ends only the wait
-    #[arg(long, conflicts_with_all = ["lazy", "no_wait"])]
-    wait: bool,
-    /// Return as soon as the volume can be used, which is the default
-    #[arg(long)]
-    no_wait: bool,
-    #[command(flatten)]
-    progress: ProgressFlags,
-}
-
 /// What to remove.
 #[derive(clap::Args, Debug)]
 pub struct Removal {
@@ -179,7 +154,7 @@ pub async fn run(command: VolumeBackupCommand, mds: &[String], output: Output) -
     match command {
         VolumeBackupCommand::Create(wanted) => create(client, wanted, output).await,
         VolumeBackupCommand::Ls(wanted) => list::run(client, wanted, output).await,
-        VolumeBackupCommand::Restore(wanted) => restore(client, wanted, output).await,
+        VolumeBackupCommand::Restore(wanted) => restore::run(client, wanted, output).await,
         VolumeBackupCommand::Rm(wanted) => remove(client, wanted, None, output).await,
         VolumeBackupCommand::Unpin { of, pin } => remove(client, of, Some(pin), output).await,
         VolumeBackupCommand::Verify(Verify { id, store, part, waiting }) => {
@@ -203,21 +178,6 @@ async fn create(client: &MdsClient, wanted: Create, output: Output) -> anyhow::R
         Some(task) => waiting.conclude(client, task, own, output).await,
         None => task::was_done(own, format!("backup {} of {source} exists", begun.id), output),
     }
-}
-
-async fn restore(client: &MdsClient, wanted: Restore, output: Output) -> anyhow::Result<()> {
-    let Restore { backup: Which { id, store }, volume: name, size, lazy, wait, progress, .. } = wanted;
-    let mut restored = client.restore_backup(&id, store, &name, lazy, size).await?;
-    if let Some(task) = restored.task {
-        let waiting = Waiting { no_wait: !wait, progress };
-        task::judge(&waiting.follow(client, client.task(task).await?, output).await?)?;
-        restored.volume = client.get(&name).await?;
-    }
-    output.print(&restored, |restored| match restored.task {
-        _ if restored.volume.layers == 0 => format!("restored {name} from backup {id}"),
-        Some(task) => format!("{name} can be used; task {task} copies its data from backup {id}"),
-        None => format!("{name} can be used; it reads from backup {id} until `spline flatten {name}`"),
-    })
 }
 
 async fn remove(

@@ -12,12 +12,13 @@ use tonic::{Request, Response, Status};
 /// Longest call: the minute for which the metadata server waits for a worker, and an election.
 const RELAY_LIMIT: Duration = Duration::from_secs(70);
 
-twin! { BackupStore { name: String, url: String, endpoint: String, region: String } }
+twin! { BackupStore { name: String, url: String, endpoint: String, region: String, read_only: bool } }
+twin! { AddStoreReply { existed: bool, read_only: bool, warnings: Vec<String> } }
 twin! { CreateBackupReply { id: String, existed: bool, store: String; task: Task } }
 twin! { VolumeBackup {
     id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String, era: u64, size_bytes: u64,
     block_size: u32, created_unix_ms: u64, scheduled: bool, stored_bytes: u64, own_bytes: u64, deleted: bool,
-    pins: Vec<String>, damaged_objects: u64, unreadable: bool
+    pins: Vec<String>, damaged_objects: u64, unreadable: bool, archived: bool
 } }
 
 /// A volume that was made from a backup.
@@ -27,16 +28,17 @@ pub(crate) struct Restored {
     /// The flatten, if one is under way.
     pub(crate) task: Option<u64>,
     pub(crate) existed: bool,
+    /// The store took no pin.
+    pub(crate) unpinned: bool,
 }
 
 impl MdsClient {
-    /// Returns whether it existed.
-    pub(crate) async fn add_store(&self, store: BackupStore) -> anyhow::Result<bool> {
-        let BackupStore { name, url, endpoint, region } = store;
-        let request = pb::BackupStore { name, url, endpoint, region };
+    pub(crate) async fn add_store(&self, store: BackupStore) -> anyhow::Result<AddStoreReply> {
+        let BackupStore { name, url, endpoint, region, read_only } = store;
+        let request = pb::BackupStore { name, url, endpoint, region, read_only };
         let asked = self
             .relay(Repeat::Harmless, request, |mut to, request| async move { to.add_store(request).await });
-        Ok(asked.await?.existed)
+        Ok(asked.await?.into())
     }
 
     pub(crate) async fn stores(&self) -> anyhow::Result<Vec<BackupStore>> {
@@ -69,16 +71,17 @@ impl MdsClient {
         Ok(asked.await?.into())
     }
 
+    /// The backups of the stores that answer, and the failures of the others.
     pub(crate) async fn backups(
         &self,
         store: Option<String>,
         volume: Option<VolumeName>,
-    ) -> anyhow::Result<Vec<VolumeBackup>> {
+    ) -> anyhow::Result<(Vec<VolumeBackup>, Vec<String>)> {
         let volume = volume.map(|name| name.to_string()).unwrap_or_default();
-        let request = pb::ListBackupsRequest { store: store.unwrap_or_default(), volume };
+        let request = pb::ListBackupsRequest { store: store.unwrap_or_default(), volume, partial: true };
         let asked =
             self.relay(Repeat::Harmless, request, |mut to, request| async move { to.list(request).await });
-        Ok(twins(asked.await?.backups))
+        asked.await.map(|reply| (twins(reply.backups), reply.failures))
     }
 
     /// Deletes a backup, or only a pin of it. Returns whether that existed.
@@ -104,8 +107,14 @@ impl MdsClient {
         size: Option<ByteSize>,
     ) -> anyhow::Result<Restored> {
         let (store, size_bytes) = (store.unwrap_or_default(), size.unwrap_or_default().0);
-        let request =
-            pb::RestoreBackupRequest { id: id.into(), store, volume: name.to_string(), lazy, size_bytes };
+        let request = pb::RestoreBackupRequest {
+            id: id.into(),
+            store,
+            volume: name.to_string(),
+            lazy,
+            size_bytes,
+            unused: true,
+        };
         let asked =
             self.relay(Repeat::Harmless, request, |mut to, request| async move { to.restore(request).await });
         let reply = asked.await?;
@@ -113,6 +122,7 @@ impl MdsClient {
             volume: volume(reply.volume.unwrap_or_default()),
             task: reply.task.map(|task| task.id),
             existed: reply.existed,
+            unpinned: reply.unpinned,
         })
     }
 

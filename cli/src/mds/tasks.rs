@@ -28,11 +28,13 @@ pub(super) use twin;
 
 twin! { Task {
     id: u64, kind: String, target: String, state: String, attempt: u32, worker: String, error: String,
-    created_unix_ms: u64, ended_unix_ms: u64, store: String, backup: String;
+    created_unix_ms: u64, ended_unix_ms: u64, store: String, backup: String, stalled: bool;
     progress: TaskProgress, outcome: TaskOutcome
 } }
 twin! { TaskProgress { done_bytes: u64, total_bytes: u64, read_bytes: u64, sent_bytes: u64 } }
-twin! { TaskOutcome { base: String, mismatch: bool, objects: u64, removed_bytes: u64, damaged_objects: u64, hurt: Vec<String> } }
+twin! { TaskOutcome {
+    base: String, mismatch: bool, objects: u64, removed_bytes: u64, damaged_objects: u64, hurt: Vec<String>, archived_objects: u64
+} }
 twin! { Worker { address: String, version: String, newest_level: u32 } }
 twin! { Schedule {
     volume: String, store: String, rule: String, next_unix_ms: u64, last_unix_ms: u64, error: String, time_zone: String,

@@ -3,6 +3,7 @@
 use crate::args::value;
 use crate::mds::{MdsClient, backups::VolumeBackup};
 use crate::output::{Output, ago, table, unix_ms};
+use anyhow::ensure;
 use spline_types::{ByteSize, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub struct Wanted {
 }
 
 pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> anyhow::Result<()> {
-    let mut found = client.backups(wanted.store, wanted.volume).await?;
+    let (mut found, failures) = client.backups(wanted.store, wanted.volume).await?;
     found.retain(|it| wanted.cluster.as_ref().is_none_or(|start| it.cluster.starts_with(start)));
     if wanted.latest {
         for it in found.iter().filter(|it| !it.deleted && is_damaged(it)) {
@@ -42,10 +43,12 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
             ));
         }
     }
-    output.print(&found, |found| list(found, unix_ms()))
+    output.print(&found, |found| list(found, unix_ms()))?;
+    ensure!(failures.is_empty(), "the list lacks the backups of some stores: {}", failures.join("; "));
+    Ok(())
 }
 
-fn is_damaged(backup: &VolumeBackup) -> bool {
+pub(super) fn is_damaged(backup: &VolumeBackup) -> bool {
     backup.unreadable || backup.damaged_objects > 0
 }
 
@@ -81,7 +84,12 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
         if it.unreadable {
             row[1..].fill("?".into());
         }
-        let notes = [(is_damaged(it), "DAMAGED"), (it.deleted, "deleted"), (it.scheduled, "scheduled")];
+        let notes = [
+            (is_damaged(it), "DAMAGED"),
+            (it.archived, "ARCHIVED"),
+            (it.deleted, "deleted"),
+            (it.scheduled, "scheduled"),
+        ];
         let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
         let notes: Vec<_> = notes.chain(it.pins.iter().map(|pin| format!("pin {pin}"))).collect();
         row.extend([it.store.clone(), it.cluster.chars().take(CLUSTER_DIGITS).collect(), notes.join(", ")]);

@@ -3,16 +3,19 @@
 //! Called by [`crate::service`]. The rows are in [`crate::state::agenda`]. Must never know: generated types, the keys or the layout of a
 //! backup store.
 //!
-//! Parts: [`crew`] knows the workers, [`work`] serves their calls, and [`relay`] asks stores through them. [`backups`], `restores` and
-//! `schedules` serve operators. [`duties`] is what the leader does unasked. [`figures`] has the metrics.
+//! Parts: [`crew`] knows the workers, [`work`] serves their calls, and [`relay`] asks stores through them. [`stores`], [`backups`],
+//! [`restores`] and `schedules` serve operators; `pins` keeps what restored volumes read.
+//! [`duties`] is what the leader does unasked. [`figures`] has the metrics.
 
 pub mod backups;
 pub mod crew;
 pub mod duties;
 pub mod figures;
+mod pins;
 pub mod relay;
-mod restores;
+pub mod restores;
 pub mod schedules;
+pub mod stores;
 pub mod work;
 
 use crate::command::{Answer, Command, Outcome};
@@ -20,12 +23,12 @@ use crate::context::{Context, unix_ms};
 use crate::refusal::Refusal;
 use crate::snapshot::Snapshots;
 use crate::state::MetaState;
-use crate::state::agenda::{AgendaCommand, Attempt, Location, RowId, Stage, Task, Work};
+use crate::state::agenda::{Address, AgendaCommand, Attempt, Location, RowId, Stage, Task, Work};
 use crate::state::record::Volume;
 use crate::volume::no_such_volume;
 use spline_types::VolumeName;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -40,6 +43,10 @@ pub struct Tasks {
     news: Notify,
     /// Held from the choice of a task until it is taken, so that workers do not all try the same.
     choosing: tokio::sync::Mutex<()>,
+    /// Held from the last look at the other stores until a new one is logged, so that two names for one place do not pass each other.
+    adding: tokio::sync::Mutex<()>,
+    /// The backups that are being deleted.
+    deleting: Mutex<Vec<Weak<Address>>>,
     /// Workers call another term by now.
     over: AtomicBool,
 }
@@ -52,6 +59,8 @@ impl Tasks {
             snapshots,
             news: Notify::new(),
             choosing: Default::default(),
+            adding: Default::default(),
+            deleting: Default::default(),
             over: AtomicBool::new(false),
         }
     }
@@ -94,7 +103,11 @@ impl Tasks {
     fn completed(&self, state: &MetaState, id: RowId, task: &Task) -> Task {
         let (mut task, crew) = (task.clone(), self.context.crew());
         match task.stage {
-            Stage::Running => task.progress = crew.progress(Attempt { task: id, number: task.attempt }),
+            Stage::Running => {
+                let attempt = Attempt { task: id, number: task.attempt };
+                task.progress = crew.progress(attempt);
+                task.error = crew.stall(attempt).map_or(task.error, str::to_owned);
+            }
             Stage::Waiting if crew.is_missing(Instant::now()) => {
                 task.error = "no worker runs: start spline-worker".to_owned()
             }
@@ -137,6 +150,11 @@ impl Tasks {
 
     async fn store(&self, name: &str) -> Result<Location, Refusal> {
         self.context.ledger.read(|state| state.agenda().store(name).cloned()).await?
+    }
+
+    async fn writable_store(&self, name: &str) -> Result<Location, Refusal> {
+        let store = self.store(name).await?;
+        store.require_writable().map(|()| store)
     }
 
     fn cluster(&self) -> String {

@@ -10,10 +10,11 @@ use spline_backup::{Cache, Error, Reader};
 use spline_types::limits::VOLUME_INFLIGHT_BYTES;
 use spline_types::{ByteSize, ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable, VolumeId};
 use spline_wire::{chunk::encode_extents, layered::encode_changes};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::Instant;
 
 /// Makes the caller try other workers, and then again.
 const AWAY: Fault = Fault::Unavailable(Unavailable::Unreachable);
@@ -22,7 +23,11 @@ const ROOM_BYTES: usize = 2 * VOLUME_INFLIGHT_BYTES as usize;
 /// What the smallest request counts, because it may need a fetch of its own.
 const REQUEST_BYTES_MIN: u32 = 512 << 10;
 /// Longest time for a request. A store that needs longer for 2 MiB counts as away.
-const REQUEST_LIMIT: Duration = Duration::from_secs(300);
+pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(300);
+/// A layer that has been asked for so long without an answer shows in the status.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// Callers repeat a request sooner than this, unless they have given up.
+const REPEATED_WITHIN: Duration = Duration::from_secs(5);
 /// Time between two checks whether the open layers still exist. Until then one that has ended only costs memory.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
@@ -36,6 +41,35 @@ struct Layer {
     source: Located,
     reader: OnceCell<Reader>,
     room: Semaphore,
+    unanswered: Unanswered,
+}
+
+/// When the first request came that followed the last answer, and when one was last seen.
+#[derive(Default)]
+struct Unanswered(Mutex<Option<(Instant, Instant)>>);
+
+impl Unanswered {
+    fn asked(&self, now: Instant) {
+        self.times().get_or_insert((now, now)).1 = now;
+    }
+
+    fn answered(&self) {
+        *self.times() = None;
+    }
+
+    /// `is_asked`: a request is under way.
+    fn is_stalled(&self, is_asked: bool, now: Instant) -> bool {
+        if is_asked {
+            self.asked(now);
+        }
+        let mut times = self.times();
+        times.take_if(|(_, last)| now > *last + REPEATED_WITHIN);
+        times.is_some_and(|(first, last)| last >= first + STALLED_AFTER)
+    }
+
+    fn times(&self) -> MutexGuard<'_, Option<(Instant, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Layers {
@@ -61,10 +95,15 @@ impl Layers {
         let bytes = if command.op == ChunkOp::Read { command.range.length() } else { 0 };
         let _room = layer.room.try_acquire_many(bytes.max(REQUEST_BYTES_MIN)).map_err(|_| AWAY)?;
         let (store, backup) = (&layer.source.store.name, layer.source.backup.id);
-        match tokio::time::timeout(REQUEST_LIMIT, self.read(shared, &layer, command))
+        layer.unanswered.asked(Instant::now());
+        let read = tokio::time::timeout(REQUEST_LIMIT, self.read(shared, &layer, command))
             .await
-            .map_err(|_| AWAY)?
-        {
+            .map_err(|_| AWAY)?;
+        if matches!(read, Ok(_) | Err(Error::Damaged(_) | Error::NotFound(_))) {
+            layer.unanswered.answered();
+        }
+
+        match read {
             Ok(payload) => Ok(payload),
             Err(error @ (Error::Damaged(_) | Error::NotFound(_))) => {
                 // It is no damage if the volume was flattened meanwhile, and the backup swept.
@@ -79,6 +118,15 @@ impl Layers {
                 Err(AWAY)
             }
         }
+    }
+
+    /// The stores for which reads wait. Called about once a second.
+    pub(crate) fn stalled_stores(&self) -> Vec<String> {
+        let (known, now) = (self.known(), Instant::now());
+        let stalled = known
+            .values()
+            .filter(|layer| layer.unanswered.is_stalled(layer.room.available_permits() < ROOM_BYTES, now));
+        BTreeSet::from_iter(stalled.map(|layer| layer.source.store.name.clone())).into_iter().collect()
     }
 
     async fn read(&self, shared: &Shared, layer: &Layer, command: ChunkCommand) -> Result<Bytes, Error> {
@@ -104,7 +152,8 @@ impl Layers {
         let source = source.ok_or(Fault::Invalid(Invalid::Gone))?;
         let layer = before.filter(|layer| layer.source == source);
         let layer = layer.unwrap_or_else(|| {
-            Arc::new(Layer { source, reader: OnceCell::new(), room: Semaphore::new(ROOM_BYTES) })
+            let (reader, unanswered) = Default::default();
+            Arc::new(Layer { source, reader, room: Semaphore::new(ROOM_BYTES), unanswered })
         });
         known.insert(id, Arc::clone(&layer));
         Ok(layer)
@@ -125,5 +174,24 @@ pub(crate) async fn forget_ended(shared: Arc<Shared>) {
                 break;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layer_is_stalled_while_it_is_asked_in_vain() {
+        let (layer, start) = (Unanswered::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        layer.asked(at(0));
+        assert!(!layer.is_stalled(true, at(9)) && layer.is_stalled(true, at(10)));
+        assert!(layer.is_stalled(false, at(11)), "the caller is about to ask again");
+        assert!(!layer.is_stalled(false, at(16)), "it has given up");
+
+        layer.asked(at(20));
+        layer.answered();
+        assert!(!layer.is_stalled(true, at(40)));
     }
 }

@@ -6,6 +6,7 @@
 mod attempt;
 mod mds;
 mod question;
+mod stall;
 mod translate;
 
 pub(crate) use mds::Mds;
@@ -62,7 +63,8 @@ pub(crate) async fn under_policy(
 async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
     let mut trouble = None;
     loop {
-        let report = work.report(tasks);
+        let report =
+            pb::PollWorkRequest { stalled_stores: shared.layers.stalled_stores(), ..work.report(tasks) };
         shared.metrics.running.set(report.running.len() as i64);
         match shared.mds.poll(report).await {
             Ok(reply) => {
@@ -93,6 +95,9 @@ impl Work {
             running: self.attempts.values().map(|(attempt, _)| attempt.report()).collect(),
             room: tasks.saturating_sub(self.attempts.len() as u32),
             answering: self.questions.keys().copied().collect(),
+            stalls: (self.attempts.iter())
+                .filter_map(|(task, (attempt, _))| Some((*task, attempt.stall.reason()?)))
+                .collect(),
             ..Default::default()
         }
     }

@@ -3,7 +3,9 @@
 use super::words::LINES_MAX;
 use super::{Condition, Writes};
 use crate::state::MetaState;
-use crate::state::agenda::{Agenda, Stage, Task};
+use crate::state::agenda::{Agenda, Attempt, RowId, Stage, Task};
+use crate::tasks::crew::Crew;
+use std::time::Instant;
 
 /// A task that is still tried is warned of after so many failures. Fewer come from an ordinary restart.
 const FAILURES_TOLD: u32 = 3;
@@ -33,7 +35,16 @@ impl Condition {
             );
             (id, text)
         });
-        self.warn_of_some("backup_damaged", damage);
+        let archived = alarms(|task| task.findings.archived_objects > 0).map(|(id, task)| {
+            let (store, count) = (task.work.store().unwrap_or_default(), task.findings.archived_objects);
+            let text = format!(
+                "task {id} found archived objects in backup store {store} ({count}), so backups that need them can not be restored, \
+                 and may keep sweeps from freeing space: \
+                 remove the lifecycle rule that archives them, make new backups, which send that data again, and delete the old ones"
+            );
+            (id, text)
+        });
+        self.warn_of_some("backup_damaged", damage.chain(archived));
         let failing = open.iter().filter(|(_, task)| task.failures >= FAILURES_TOLD);
         let failures = alarms(|task| task.stage == Stage::Failed).chain(failing).map(|(id, task)| {
             let fate = match task.stage {
@@ -83,6 +94,31 @@ impl Condition {
             Some((id, text))
         });
         self.warn_of_some("schedule_stale", lines);
+    }
+
+    /// Adds what stands still, before it has failed often enough for [`Self::warn_of_tasks`].
+    pub fn warn_of_stalls(&mut self, state: &MetaState, crew: &Crew, now: Instant) {
+        let stalled = |(id, task): (&RowId, &Task)| {
+            let attempt = Attempt { task: *id, number: task.attempt };
+            let is_hindered =
+                task.retry_ms > 0 && (task.stage == Stage::Waiting || crew.progress(attempt).done == 0);
+            let why = crew.stall(attempt).or(is_hindered.then_some(&task.error))?;
+            Some((
+                *id,
+                format!("task {id} ({} of {}) makes no progress: {why}", task.work.kind(), task.target),
+            ))
+        };
+        let untold = state.agenda().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
+        self.warn_of_some("task_failed", untold.filter_map(stalled));
+
+        let stores = state.agenda().stores().map(|store| &store.location.name);
+        let unserved = stores.filter(|store| crew.waits_for(store, now)).map(|store| {
+            let text = format!(
+                "reads of restored volumes wait for backup store {store}: check it and the way to it, see the log of spline-worker"
+            );
+            (store, text)
+        });
+        self.warn_of_some("backup_unserved", unserved);
     }
 
     fn warn_of_no_worker(&mut self, state: &MetaState) {

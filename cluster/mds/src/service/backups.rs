@@ -6,6 +6,8 @@ use crate::refusal::Refusal;
 use crate::state::agenda::{Address, Location};
 use crate::tasks::backups::{Ordered, Wanted};
 use crate::tasks::relay::Listed;
+use crate::tasks::restores::Restored;
+use crate::tasks::stores::Added;
 use spline_rpc::mds as pb;
 use spline_types::{Era, VolumeId};
 use tonic::{Request, Response, Status};
@@ -15,14 +17,14 @@ impl pb::backups_server::Backups for Service {
     async fn add_store(
         &self,
         request: Request<pb::BackupStore>,
-    ) -> Result<Response<pb::ExistedReply>, Status> {
+    ) -> Result<Response<pb::AddStoreReply>, Status> {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("backups.add_store", async {
-            let pb::BackupStore { name, url, endpoint, region } = asked;
-            Ok(pb::ExistedReply {
-                existed: term.tasks.add_store(Location { name, url, endpoint, region }).await?,
-            })
+            let pb::BackupStore { name, url, endpoint, region, read_only } = asked;
+            let Added { existed, read_only, warnings } =
+                term.tasks.add_store(Location { name, url, endpoint, region, read_only }).await?;
+            Ok(pb::AddStoreReply { existed, read_only, warnings })
         })
         .await
     }
@@ -80,8 +82,9 @@ impl pb::backups_server::Backups for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("backups.list", async {
-            let backups = term.tasks.backups(&asked.store, &asked.volume).await?;
-            Ok(pb::BackupList { backups: backups.into_iter().map(message).collect() })
+            let (backups, failures) = term.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
+            let failures = failures.into_iter().map(|refusal| refusal.message).collect();
+            Ok(pb::BackupList { backups: backups.into_iter().map(message).collect(), failures })
         })
         .await
     }
@@ -110,10 +113,13 @@ impl pb::backups_server::Backups for Service {
         let term = self.term().await?;
         self.serve("backups.restore", async {
             let (name, size) = (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
-            let (existed, task) =
+            if asked.unused {
+                term.tasks.require_unused(&asked.id, &name).await?;
+            }
+            let Restored { existed, unpinned, task } =
                 term.tasks.restore(&asked.store, &asked.id, &name, size, asked.lazy).await?;
             let volume = Some(super::volumes::volume(&term.volumes.get(&name).await?));
-            Ok(pb::RestoreBackupReply { volume, task: shown_if_any(&term, task).await?, existed })
+            Ok(pb::RestoreBackupReply { volume, task: shown_if_any(&term, task).await?, existed, unpinned })
         })
         .await
     }
@@ -139,8 +145,8 @@ impl pb::backups_server::Backups for Service {
 }
 
 pub(super) fn store(location: &Location) -> pb::BackupStore {
-    let Location { name, url, endpoint, region } = location.clone();
-    pb::BackupStore { name, url, endpoint, region }
+    let Location { name, url, endpoint, region, read_only } = location.clone();
+    pb::BackupStore { name, url, endpoint, region, read_only }
 }
 
 pub(super) fn listed(backup: pb::VolumeBackup) -> Listed {
@@ -160,6 +166,7 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> Listed {
         pins: backup.pins,
         damaged_objects: backup.damaged_objects,
         unreadable: backup.unreadable,
+        archived: backup.archived,
     }
 }
 
@@ -183,5 +190,6 @@ fn message(backup: Listed) -> pb::VolumeBackup {
         pins: backup.pins,
         damaged_objects: backup.damaged_objects,
         unreadable: backup.unreadable,
+        archived: backup.archived,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Service, name};
 use crate::refusal::Refusal;
-use crate::state::agenda::{Findings, Progress, RowId, Stage, Task};
+use crate::state::agenda::{Attempt, Findings, Progress, RowId, Stage, Task};
 use crate::tasks::crew::Worker;
 use crate::tasks::schedules::ShownSchedule;
 use crate::term::Term;
@@ -32,8 +32,13 @@ impl pb::tasks_server::Tasks for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("tasks.list", async {
-            let tasks =
-                term.tasks.list(asked.ended).await?.into_iter().map(|(id, row)| task(id, row)).collect();
+            let tasks = term
+                .tasks
+                .list(asked.ended)
+                .await?
+                .into_iter()
+                .map(|(id, row)| task(&term, id, row))
+                .collect();
             let workers =
                 term.context.crew().living(Instant::now()).map(|(_, living)| worker(living)).collect();
             Ok(pb::ListTasksReply { tasks, workers })
@@ -96,7 +101,7 @@ impl pb::schedules_server::Schedules for Service {
 
 /// The message for a task as it is now.
 pub(super) async fn shown(term: &Term, id: RowId) -> Result<pb::Task, Refusal> {
-    Ok(task(id, term.tasks.get(id).await?))
+    Ok(task(term, id, term.tasks.get(id).await?))
 }
 
 pub(super) async fn shown_if_any(term: &Term, id: Option<RowId>) -> Result<Option<pb::Task>, Refusal> {
@@ -104,10 +109,13 @@ pub(super) async fn shown_if_any(term: &Term, id: Option<RowId>) -> Result<Optio
     shown(term, id).await.map(Some)
 }
 
-fn task(id: RowId, task: Task) -> pb::Task {
+fn task(term: &Term, id: RowId, task: Task) -> pb::Task {
     let Progress { done, total, read, sent } = task.progress;
-    let Findings { base, mismatch, objects, removed_bytes, damaged_objects, hurt } = task.findings;
-    let outcome = pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt };
+    let Findings { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects } =
+        task.findings;
+    let outcome =
+        pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects };
+    let attempt = Attempt { task: id, number: task.attempt };
     pb::Task {
         id: id.0,
         kind: task.work.kind().to_owned(),
@@ -127,6 +135,7 @@ fn task(id: RowId, task: Task) -> pb::Task {
         store: task.work.store().unwrap_or_default().to_owned(),
         backup: task.work.backup().map(|backup| backup.address.id.clone()).unwrap_or_default(),
         outcome: (task.stage == Stage::Done).then_some(outcome),
+        stalled: task.stage == Stage::Running && term.context.crew().stall(attempt).is_some(),
     }
 }
 

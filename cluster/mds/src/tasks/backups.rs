@@ -1,19 +1,13 @@
-//! Adds and removes stores; orders, deletes and checks backups.
+//! Orders, deletes and checks backups.
 
+use super::Tasks;
 use super::relay::{Question, random_id};
-use super::{TEXT_MAX, Tasks};
 use crate::refusal::Refusal;
 use crate::snapshot::Origin;
 use crate::state::MetaState;
-use crate::state::agenda::{Address, AgendaCommand, Backup, Location, RowId, Wish, Work};
+use crate::state::agenda::{Address, AgendaCommand, Backup, RowId, Wish, Work};
 use crate::state::snapshots::SnapshotId;
 use spline_types::{SnapshotName, VolumeName};
-use std::time::Duration;
-
-/// Longest name of a store, bytes. It is a key in the configuration of workers.
-const NAME_MAX: usize = 64;
-/// How long the removal of a store waits for its chores. The store may be gone for good.
-const LAST_CHORES_LIMIT: Duration = Duration::from_secs(5);
 
 /// A request for a backup.
 pub struct Wanted {
@@ -38,45 +32,10 @@ pub struct Ordered {
 }
 
 impl Tasks {
-    /// Has a worker test a store, and adds it. Returns whether it was there before.
-    pub async fn add_store(&self, mut store: Location) -> Result<bool, Refusal> {
-        check_store(&store)?;
-        for text in [&mut store.url, &mut store.endpoint] {
-            text.truncate(text.trim_end_matches('/').len().max(1));
-        }
-        self.may_change("a backup store").await?;
-        let existed = self.context.ledger.read(|state| state.agenda().has_store(&store)).await??;
-        if !existed {
-            self.ask_at(store.clone(), Question::Test).await?;
-            self.log(AgendaCommand::AddStore(store.clone())).await?;
-            tracing::info!(name = store.name, url = store.url, "backup store added");
-        }
-        Ok(existed)
-    }
-
-    /// Forgets a store. Returns whether it was there.
-    pub async fn remove_store(&self, name: &str) -> Result<bool, Refusal> {
-        check_store_name(name)?;
-        self.may_change("a backup store").await?;
-        if self.context.ledger.read(|state| state.agenda().store(name).is_err()).await? {
-            return Ok(false);
-        }
-        let is_clean = self.clear_up(name).await?;
-        self.log(AgendaCommand::RemoveStore(name.to_owned())).await?;
-        tracing::info!(name, pins_or_parts_left = !is_clean, "backup store removed");
-        Ok(true)
-    }
-
-    /// Removes the pins and unfinished backups that are due to go, without waiting for the next tick. Returns whether that succeeded.
-    async fn clear_up(&self, store: &str) -> Result<bool, Refusal> {
-        self.keep_up().await?;
-        Ok(matches!(tokio::time::timeout(LAST_CHORES_LIMIT, self.do_chores(store)).await, Ok(Ok(()))))
-    }
-
     /// Orders a backup, unless the same is under way or in the store. Returns after the cut.
     pub async fn back_up(&self, Wanted { source, store, name, full }: &Wanted) -> Result<Ordered, Refusal> {
         self.may_change("a backup").await?;
-        let store = &self.store(store).await?.name;
+        let store = &self.writable_store(store).await?.name;
         let named =
             |state: &MetaState| source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose();
         let snapshot: Result<_, Refusal> = self.context.ledger.read(named).await?;
@@ -180,9 +139,22 @@ impl Tasks {
                 )));
             }
         };
-        self.ask(&backup.address.store, Question::Delete(backup.address.clone())).await?;
-        tracing::info!(backup = id, store = backup.address.store, "backup deleted");
+        let Address { store, cluster, .. } = &backup.address;
+        let is_full = self.ask(store, Question::Delete(backup.address.clone())).await?.is_full;
+        tracing::info!(backup = id, store, "backup deleted");
+
+        if is_full || self.context.ledger.peek(|state| state.agenda().has_failed_backup(store)) {
+            self.sweep_soon(store, *cluster != self.cluster()).await;
+        }
         Ok(true)
+    }
+
+    /// Orders a sweep, because the space may be needed before the daily one.
+    pub(super) async fn sweep_soon(&self, store: &str, all_clusters: bool) {
+        let sweep = Work::Sweep { store: store.to_owned(), all_clusters };
+        if let Err(refusal) = self.log(AgendaCommand::Start(sweep)).await {
+            tracing::warn!(store, %refusal, "could not order a sweep, the daily one will free the space");
+        }
     }
 
     /// Has a share of the objects of one backup read, or with an empty id of all.
@@ -199,30 +171,8 @@ impl Tasks {
     /// Has a store swept now.
     pub async fn sweep(&self, store: &str, all_clusters: bool) -> Result<RowId, Refusal> {
         self.may_change("a backup store").await?;
-        let store = self.store(store).await?.name;
+        let store = self.writable_store(store).await?.name;
         self.clear_up(&store).await?;
         self.add(AgendaCommand::Start(Work::Sweep { store, all_clusters })).await
-    }
-}
-
-fn check_store_name(name: &str) -> Result<(), Refusal> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-    match (1..=NAME_MAX).contains(&name.len()) && name.chars().all(allowed) {
-        true => Ok(()),
-        false => Err(Refusal::invalid(format!(
-            "not a name for a backup store: value={:?}; use 1 to {NAME_MAX} letters, digits, '_' and '-'",
-            super::clipped(name)
-        ))),
-    }
-}
-
-/// Checks what concerns the row. The worker judges the rest.
-fn check_store(Location { name, url, endpoint, region }: &Location) -> Result<(), Refusal> {
-    check_store_name(name)?;
-    match [url, endpoint, region].into_iter().all(|text| *text == super::clipped(text)) {
-        true => Ok(()),
-        false => Err(Refusal::invalid(format!(
-            "place, endpoint and region must be one short line each: name={name} max={TEXT_MAX}"
-        ))),
     }
 }

@@ -6,7 +6,7 @@ use super::relay::{Question, Reply};
 use crate::refusal::Refusal;
 use crate::state::agenda::{Attempt, Location, Progress};
 use spline_types::ChunkserverId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -19,7 +19,9 @@ pub(super) const QUESTION_SILENCE: Duration = Duration::from_secs(3);
 const WORKERS_MAX: u32 = 256;
 /// Each question holds a call open, and may be answered with a long list.
 const QUESTIONS_MAX: usize = 1024;
-/// Most questions that one worker has at a time, so that many callers do not flood a store.
+/// Most of them for one store, which may hang.
+const QUESTIONS_PER_STORE: usize = 256;
+/// Most questions for one store that one worker has at a time, so that many callers do not flood it.
 const QUESTIONS_PER_WORKER: usize = 32;
 
 /// A process that carries out tasks.
@@ -40,6 +42,16 @@ struct Member {
     /// Its id in the reserved copyset.
     seat: ChunkserverId,
     heard: Instant,
+    stalls: Stalls,
+}
+
+/// What a worker waits for.
+#[derive(Clone, Debug, Default)]
+pub struct Stalls {
+    /// Its attempts that stand still, each with the reason.
+    pub attempts: BTreeMap<Attempt, String>,
+    /// The stores for which reads of restored volumes wait.
+    pub stores: BTreeSet<String>,
 }
 
 struct Asked {
@@ -82,7 +94,8 @@ impl Crew {
             .ok_or_else(|| {
                 Refusal::precondition(format!("too many workers run, stop some: limit={WORKERS_MAX}"))
             })?;
-        if self.members.insert(worker.id, Member { worker: worker.clone(), seat, heard: now }).is_none() {
+        let member = Member { worker: worker.clone(), seat, heard: now, stalls: Stalls::default() };
+        if self.members.insert(worker.id, member).is_none() {
             tracing::info!(address = %worker.address, "a worker has joined");
         }
         for (id, asked) in &mut self.questions {
@@ -91,6 +104,23 @@ impl Crew {
             }
         }
         Ok(())
+    }
+
+    /// Notes what a worker that was just heard waits for.
+    pub(super) fn hear_stalls(&mut self, worker: u64, stalls: Stalls) {
+        self.members.entry(worker).and_modify(|member| member.stalls = stalls);
+    }
+
+    /// Why a running attempt stands still, if it does.
+    pub fn stall(&self, attempt: Attempt) -> Option<&str> {
+        self.members.values().find_map(|member| member.stalls.attempts.get(&attempt)).map(String::as_str)
+    }
+
+    /// Whether reads of restored volumes wait for this store.
+    pub fn waits_for(&self, store: &str, now: Instant) -> bool {
+        self.members
+            .values()
+            .any(|member| now < member.heard + SILENCE && member.stalls.stores.contains(store))
     }
 
     pub(super) fn leave(&mut self, worker: u64) {
@@ -140,6 +170,14 @@ impl Crew {
         question: Question,
     ) -> Result<oneshot::Receiver<Result<Reply, Refusal>>, Refusal> {
         self.questions.retain(|_, asked| !asked.reply.is_closed());
+        if self.questions.values().filter(|asked| asked.store.name == store.name).count()
+            >= QUESTIONS_PER_STORE
+        {
+            return Err(Refusal::precondition(format!(
+                "too many calls wait for this backup store, check it and try again: store={} limit={QUESTIONS_PER_STORE}",
+                store.name
+            )));
+        }
         if self.questions.len() >= QUESTIONS_MAX {
             return Err(Refusal::unavailable(format!(
                 "too many calls wait for backup stores, try again: limit={QUESTIONS_MAX}"
@@ -154,19 +192,25 @@ impl Crew {
     /// Gives a worker the oldest questions that nobody has.
     pub(super) fn hand_out(&mut self, worker: u64, now: Instant) -> Vec<(u64, Location, Question)> {
         self.questions.retain(|_, asked| !asked.reply.is_closed());
-        let held = self
-            .questions
-            .values()
-            .filter(|asked| asked.holder.is_some_and(|(holder, _)| holder == worker))
-            .count();
-        (self.questions.iter_mut())
-            .filter(|(_, asked)| asked.holder.is_none_or(|(_, heard)| now >= heard + QUESTION_SILENCE))
-            .take(QUESTIONS_PER_WORKER.saturating_sub(held))
-            .map(|(id, asked)| {
+        let mut held = BTreeMap::<String, usize>::new();
+        for asked in
+            self.questions.values().filter(|asked| asked.holder.is_some_and(|(holder, _)| holder == worker))
+        {
+            *held.entry(asked.store.name.clone()).or_default() += 1;
+        }
+
+        let mut given = Vec::new();
+        for (id, asked) in &mut self.questions {
+            let held = held.entry(asked.store.name.clone()).or_default();
+            if *held < QUESTIONS_PER_WORKER
+                && asked.holder.is_none_or(|(_, heard)| now >= heard + QUESTION_SILENCE)
+            {
+                *held += 1;
                 asked.holder = Some((worker, now));
-                (*id, asked.store.clone(), asked.question.clone())
-            })
-            .collect()
+                given.push((*id, asked.store.clone(), asked.question.clone()));
+            }
+        }
+        given
     }
 
     /// Passes the first answer to a question on.
@@ -209,7 +253,7 @@ mod tests {
         let start = Instant::now();
         let at = |steps: u32| start + steps * QUESTION_SILENCE;
         let mut crew = Crew::new(start);
-        let waiting = crew.ask(Location::default(), Question::Test).expect("queued");
+        let waiting = crew.ask(Location::default(), Question::ListAll).expect("queued");
         let id = crew.hand_out(1, at(0))[0].0;
         crew.hear(&worker(1), &[], at(0)).expect("heard");
         assert_eq!(crew.hand_out(1, at(0)).len(), 1, "it never arrived");
@@ -218,6 +262,22 @@ mod tests {
         assert_eq!(crew.hand_out(2, at(2)).len(), 1);
         drop(waiting);
         assert_eq!(crew.hand_out(3, at(9)).len(), 0, "nobody waits");
+    }
+
+    #[test]
+    fn a_store_that_hangs_keeps_no_question_from_another() {
+        let now = Instant::now();
+        let mut crew = Crew::new(now);
+        let at = |name: &str| Location { name: name.into(), ..Location::default() };
+        let waiting =
+            Vec::from_iter((0..QUESTIONS_MAX).map_while(|_| crew.ask(at("hung"), Question::ListAll).ok()));
+        assert_eq!((waiting.len(), crew.hand_out(1, now).len()), (QUESTIONS_PER_STORE, QUESTIONS_PER_WORKER));
+
+        let _sound = crew.ask(at("sound"), Question::ListAll).expect("queued");
+        assert_eq!(
+            Vec::from_iter(crew.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)),
+            ["sound"]
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::relay::Question;
 use crate::TICK;
 use crate::context::unix_ms;
 use crate::refusal::Refusal;
-use crate::state::agenda::{Agenda, AgendaCommand, Chore, Ending, RowId};
+use crate::state::agenda::{Agenda, AgendaCommand, Chore, Ending, RowId, Stage};
 use crate::term::{Term, Terms};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -78,6 +78,11 @@ fn unpruned(agenda: &Agenda) -> impl Iterator<Item = (RowId, &String)> {
     agenda.schedules.iter().filter_map(|(id, row)| row.unpruned.and(Some((*id, row.store.as_ref()?))))
 }
 
+fn has_failed(agenda: &Agenda, backup: &str) -> bool {
+    let mut failed = agenda.ended.values().filter(|task| task.stage == Stage::Failed);
+    failed.any(|task| task.work.backup().is_some_and(|made| made.address.id == backup))
+}
+
 impl Tasks {
     /// Does what only needs the log, and returns the duties.
     async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
@@ -95,8 +100,10 @@ impl Tasks {
         Ok(context.ledger.peek(|state| {
             let agenda = state.agenda();
             let stores = agenda.chores.values().map(|chore| &chore.backup.store);
-            let stores: BTreeSet<_> =
-                stores.chain(unpruned(agenda).map(|(_, store)| store)).filter(|_| workers > 0).collect();
+            let stores: BTreeSet<_> = stores
+                .chain(unpruned(agenda).map(|(_, store)| store))
+                .filter(|store| workers > 0 && !agenda.is_read_only(store))
+                .collect();
             stores
                 .into_iter()
                 .cloned()
@@ -115,7 +122,12 @@ impl Tasks {
 
     /// Tries everything, because a failure may concern only one volume. Returns the first failure.
     async fn tidy(&self, store: &str) -> Result<(), Refusal> {
-        let mut result = self.do_chores(store).await;
+        let mut needs_sweep = false;
+        let mut result = self.do_chores(store, &mut needs_sweep).await;
+        if needs_sweep {
+            self.sweep_soon(store, false).await;
+        }
+
         let schedules: Vec<_> = self.context.ledger.peek(|state| {
             unpruned(state.agenda()).filter(|(_, of)| *of == store).map(|(id, _)| id).collect()
         });
@@ -125,17 +137,23 @@ impl Tasks {
         result
     }
 
-    pub(super) async fn do_chores(&self, store: &str) -> Result<(), Refusal> {
+    /// Sets `needs_sweep` if it has deleted the parts of a failed backup, or anything in a full store.
+    pub(super) async fn do_chores(&self, store: &str, needs_sweep: &mut bool) -> Result<(), Refusal> {
         let mut chores = self.context.ledger.peek(|state| state.agenda().chores.clone());
         chores.retain(|_, chore| chore.backup.store == store);
         let mut result = Ok(());
         for (id, Chore { backup, pin }) in chores {
+            let has_failed =
+                pin.is_none() && self.context.ledger.peek(|state| has_failed(state.agenda(), &backup.id));
             let question = match pin {
                 Some(user) => Question::Unpin(backup, user),
                 None => Question::Delete(backup),
             };
             match self.ask(store, question).await {
-                Ok(_) => self.log(AgendaCommand::Cleared(id)).await.map(drop)?,
+                Ok(reply) => {
+                    self.log(AgendaCommand::Cleared(id)).await?;
+                    *needs_sweep |= has_failed || reply.is_full;
+                }
                 Err(refusal) => result = result.and(Err(refusal)),
             }
         }

@@ -60,7 +60,8 @@ impl Figures {
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
         self.workers.set(workers as i64);
         self.pins.set(agenda.pins.len() as i64);
-        self.chores.set(agenda.chores.len() as i64);
+        let chores = agenda.chores.values().filter(|chore| !agenda.is_read_only(&chore.backup.store));
+        self.chores.set(chores.count() as i64);
     }
 
     /// Takes back what only the leader knows.

@@ -6,23 +6,28 @@ use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::agenda::{Address, Location};
 use futures_util::StreamExt;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use spline_types::{Era, SegmentIndex, VolumeId};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Enough to list the backups of some thousand volumes.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 /// How often a question that waits checks whether an answer can still come.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How long a search that has found a backup waits for the other stores. One of them may hang.
+const COPIES_LIMIT: Duration = Duration::from_secs(10);
+/// Longest id of a cluster in a store, bytes.
+const CLUSTER_MAX: usize = 64;
 /// Digits of a backup's id.
 const ID_DIGITS: usize = 16;
 
 /// What a worker is to do with a store. Each may be done twice.
 #[derive(Clone, Debug)]
 pub enum Question {
-    /// Tests whether it is fit for backups.
-    Test,
+    /// Tests whether it is fit for backups, and none of these other stores.
+    Test(Vec<Location>),
     /// Lists all backups.
     ListAll,
     /// Lists those of a cluster's volume.
@@ -33,8 +38,38 @@ pub enum Question {
     Delete(Address),
     /// Pins one for this user.
     Pin(Address, String),
+    /// Does so, unless the store is read-only or full.
+    PinIfWritable(Address, String),
     /// Removes such a pin.
     Unpin(Address, String),
+}
+
+impl Question {
+    /// Refuses a listing with backups that were not asked for, or with one twice. The leader deletes and restores by what is listed.
+    fn check(&self, reply: &Reply, store: &str) -> Result<(), Refusal> {
+        let mut seen = BTreeSet::new();
+        for Listed { address: Address { cluster, volume, id, .. }, .. } in &reply.backups {
+            let is_asked = match self {
+                Self::ListAll => true,
+                Self::ListVolume(of_cluster, of_volume) => (cluster, volume) == (of_cluster, of_volume),
+                Self::Find(wanted) => id == wanted,
+                Self::Test(_)
+                | Self::Delete(_)
+                | Self::Pin(..)
+                | Self::PinIfWritable(..)
+                | Self::Unpin(..) => return Ok(()),
+            };
+            if !(is_asked && is_id(id) && cluster.len() <= CLUSTER_MAX && seen.insert((cluster, volume, id)))
+            {
+                return Err(Refusal::precondition(format!(
+                    "a worker has listed a backup that was not asked for, check the workers that `spline task ls` shows: store={store} \
+                     backup={:?}",
+                    super::clipped(&format!("{cluster}/{volume}/{id}"))
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The answer to a [`Question`].
@@ -44,6 +79,16 @@ pub struct Reply {
     pub backups: Vec<Listed>,
     /// Where the pinned backup has data.
     pub segments: Vec<SegmentIndex>,
+    /// What a test has noticed.
+    pub warnings: Vec<String>,
+    /// Why a test or a pin could write nothing; empty if it could.
+    pub unwritable: String,
+    /// The other store that is the same place as the tested one; empty if none is.
+    pub same_as: String,
+    /// A deletion has found the store full.
+    pub is_full: bool,
+    /// The tested store is empty.
+    pub is_new: bool,
 }
 
 /// A backup as its store describes it. The fields are those of `VolumeBackup` in `tasks.proto`.
@@ -63,16 +108,19 @@ pub struct Listed {
     pub(crate) pins: Vec<String>,
     pub(crate) damaged_objects: u64,
     pub(crate) unreadable: bool,
+    pub(crate) archived: bool,
 }
 
 impl Tasks {
     pub(super) async fn ask_at(&self, store: Location, question: Question) -> Result<Reply, Refusal> {
         let (name, began) = (store.name.clone(), Instant::now());
-        let mut reply = self.context.crew().ask(store, question)?;
+        let mut reply = self.context.crew().ask(store, question.clone())?;
         self.news.notify_waiters();
         while began.elapsed() < ANSWER_LIMIT {
             if let Ok(answer) = tokio::time::timeout(LOOK_EVERY, &mut reply).await {
-                return answer.map_err(|_| Refusal::internal("a question to a worker was dropped"))?;
+                let answer =
+                    answer.map_err(|_| Refusal::internal("a question to a worker was dropped"))??;
+                return question.check(&answer, &name).map(|()| answer);
             }
             self.context.ledger.read(|_| ()).await?;
             if self.is_over() {
@@ -91,7 +139,11 @@ impl Tasks {
     }
 
     pub(super) async fn ask(&self, store: &str, question: Question) -> Result<Reply, Refusal> {
-        self.ask_at(self.store(store).await?, question).await
+        match &question {
+            Question::Delete(backup) => self.delete_pinned(self.writable_store(store).await?, backup).await,
+            Question::Unpin(..) => self.ask_at(self.writable_store(store).await?, question).await,
+            _ => self.ask_at(self.store(store).await?, question).await,
+        }
     }
 
     /// The backups that a question lists, without those that are not done as tasks: they may still be deleted unasked.
@@ -114,16 +166,29 @@ impl Tasks {
     }
 
     /// The backups in a store of the volumes that have or had a name, the oldest first. An empty text stands for all.
-    pub async fn backups(&self, store: &str, volume: &str) -> Result<Vec<Listed>, Refusal> {
+    /// If the list may be `partial`, and any store answers, it comes with the failures of the others.
+    pub async fn backups(
+        &self,
+        store: &str,
+        volume: &str,
+        partial: bool,
+    ) -> Result<(Vec<Listed>, Vec<Refusal>), Refusal> {
         let stores = self.stores_meant(store).await?;
-        let mut backups =
-            try_join_all(stores.iter().map(|store| self.listed(store, Question::ListAll))).await?.concat();
+        let (mut backups, mut failures) = (Vec::new(), Vec::new());
+        for answer in join_all(stores.iter().map(|store| self.listed(store, Question::ListAll))).await {
+            match answer {
+                Ok(listed) => backups.extend(listed),
+                Err(refusal) if partial && failures.len() + 1 < stores.len() => failures.push(refusal),
+                Err(refusal) => return Err(refusal),
+            }
+        }
+
         let cluster = self.cluster();
         let id = self.context.ledger.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
         let is_own = |address: &Address| address.cluster == cluster && Some(address.volume) == id;
         backups.retain(|backup| volume.is_empty() || backup.volume == volume || is_own(&backup.address));
         backups.sort_by_key(|backup| (backup.created_ms, backup.address.volume, backup.era));
-        Ok(backups)
+        Ok((backups, failures))
     }
 
     /// Looks for the copies of a backup, until one `is_enough`. A store that fails matters only if no other has a copy.
@@ -133,7 +198,7 @@ impl Tasks {
         id: &str,
         is_enough: impl Fn(&Listed) -> bool,
     ) -> Result<Vec<Listed>, Refusal> {
-        if id.len() != ID_DIGITS || !id.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+        if !is_id(id) {
             return Err(Refusal::invalid(format!(
                 "not the id of a backup: value={:?}; use the {ID_DIGITS} hex digits that `spline backup ls` shows",
                 super::clipped(id)
@@ -150,7 +215,12 @@ impl Tasks {
         let mut answers: FuturesUnordered<_> =
             stores.iter().map(|store| self.listed(store, Question::Find(id.to_owned()))).collect();
         let (mut copies, mut failure) = (Vec::new(), None);
-        while let Some(answer) = answers.next().await {
+        loop {
+            let next = match copies.is_empty() {
+                true => answers.next().await,
+                false => tokio::time::timeout(COPIES_LIMIT, answers.next()).await.unwrap_or(None),
+            };
+            let Some(answer) = next else { break };
             match answer.map(|backups| backups.into_iter().find(|backup| backup.address.id == id)) {
                 Ok(Some(copy)) if is_enough(&copy) => return Ok(vec![copy]),
                 Ok(copy) => copies.extend(copy),
@@ -178,6 +248,10 @@ impl Tasks {
             store => Ok(vec![store.to_owned()]),
         }
     }
+}
+
+fn is_id(text: &str) -> bool {
+    text.len() == ID_DIGITS && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// A new id for a backup or a pin.

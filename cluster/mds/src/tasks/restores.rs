@@ -1,7 +1,7 @@
 //! Restores a backup of any cluster as a clone: logs a pin, has it written to the store, and only then makes the volume.
 
 use super::Tasks;
-use super::relay::{Listed, Question, random_id};
+use super::relay::{Listed, Question, Reply, random_id};
 use crate::context::unix_ms;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::MetaState;
@@ -9,10 +9,20 @@ use crate::state::agenda::{AgendaCommand, RowId};
 use crate::state::snapshots::{Layer, NewClone, SegmentSet, SnapshotId, Source};
 use crate::volume::{check_count, check_name, check_size};
 use spline_types::limits::SEGMENT_BYTES;
-use spline_types::{BlockSize, OnUnavailable, VolumeName};
+use spline_types::{BlockSize, Level, OnUnavailable, VolumeName};
+
+/// A volume that was made from a backup.
+pub struct Restored {
+    /// An earlier call has made it.
+    pub existed: bool,
+    /// The store took no pin.
+    pub unpinned: bool,
+    /// The task that flattens it.
+    pub task: Option<RowId>,
+}
 
 impl Tasks {
-    /// Makes the volume `name` from a backup. Returns whether an earlier call has done that, and the task that flattens it.
+    /// Makes the volume `name` from a backup.
     ///
     /// # Errors
     /// `Exists` if the name belongs to another volume; `NotFound` if the backup is deleted before it is pinned.
@@ -23,10 +33,10 @@ impl Tasks {
         name: &VolumeName,
         size: Option<u64>,
         lazy: bool,
-    ) -> Result<(bool, Option<RowId>), Refusal> {
+    ) -> Result<Restored, Refusal> {
         check_name(name)?;
         self.may_change("a restore").await?;
-        let mut existed = self.is_restored(id, name, size).await?;
+        let (mut existed, mut unpinned) = (self.is_restored(id, name, size).await?, false);
         if !existed {
             self.context.ledger.peek(check_count)?;
             let backup = self.existing(store, id).await?;
@@ -37,7 +47,10 @@ impl Tasks {
                 )));
             }
             match self.pin_and_clone(&backup, new_clone(&backup, name, size)?, lazy).await {
-                Ok(()) => tracing::info!(%name, backup = id, lazy, "volume restored"),
+                Ok(has_no_pin) => {
+                    unpinned = has_no_pin;
+                    tracing::info!(%name, backup = id, lazy, unpinned, "volume restored");
+                }
                 Err(refusal)
                     if refusal.kind == RefusalKind::Exists && self.is_restored(id, name, size).await? =>
                 {
@@ -46,7 +59,24 @@ impl Tasks {
                 Err(refusal) => return Err(refusal),
             }
         }
-        Ok((existed, if lazy { None } else { self.flatten(name).await? }))
+        Ok(Restored { existed, unpinned, task: if lazy { None } else { self.flatten(name).await? } })
+    }
+
+    /// Refuses if an earlier restore has made this volume, and it may have other content by now.
+    pub async fn require_unused(&self, id: &str, name: &VolumeName) -> Result<(), Refusal> {
+        let is_used = |state: &MetaState| {
+            state.volume_named(name).is_some_and(|volume| {
+                volume.run.is_some()
+                    && matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id)
+            })
+        };
+        match self.context.ledger.read(is_used).await? {
+            false => Ok(()),
+            true => Err(Refusal::exists(format!(
+                "the volume exists, and has been opened since it was restored from this backup, so nothing was restored; choose another \
+                 name, or delete the volume first: name={name} backup={id}"
+            ))),
+        }
     }
 
     async fn is_restored(&self, id: &str, name: &VolumeName, size: Option<u64>) -> Result<bool, Refusal> {
@@ -63,21 +93,29 @@ impl Tasks {
         }
     }
 
+    /// Returns whether the store took no pin.
     async fn pin_and_clone(
         &self,
         Listed { address, size, .. }: &Listed,
         mut clone: NewClone,
         lazy: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         // The cluster's id tells whose pin it is, should it be left behind.
         let user = format!("{:.40}.{}", self.cluster(), random_id());
         let pin = self.add(AgendaCommand::Pin(address.clone(), user.clone())).await?;
+        let may_be_deleted = self.is_being_deleted(address);
         let made = async {
-            let segments = self.ask(&address.store, Question::Pin(address.clone(), user)).await?.segments;
+            // A leader of level 3 would delete a backup that has no pin.
+            let question =
+                match self.context.ledger.peek(MetaState::level) >= Level::WORKERS && !may_be_deleted {
+                    true => Question::PinIfWritable(address.clone(), user),
+                    false => Question::Pin(address.clone(), user),
+                };
+            let Reply { segments, unwritable, .. } = self.ask(&address.store, question).await?;
             clone.layer.segments =
                 segments.into_iter().filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size).collect();
             clone.places = self.snapshots.place(&clone.layer.segments)?;
-            self.log(AgendaCommand::Restore { pin, clone, lazy }).await.map(drop)
+            self.log(AgendaCommand::Restore { pin, clone, lazy }).await.map(|_| !unwritable.is_empty())
         };
         let made = made.await;
         if made.is_err() {

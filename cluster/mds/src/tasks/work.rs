@@ -1,13 +1,14 @@
 //! The calls of workers: one long poll carries progress one way, and tasks, questions and "stop" the other.
 
 use super::Tasks;
-use super::crew::Worker;
+use super::crew::{Stalls, Worker};
 use super::relay::Question;
 use crate::command::Answer;
 use crate::context::unix_ms;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::MetaState;
 use crate::state::agenda::{AgendaCommand, Attempt, Ending, Location, Progress};
+use spline_types::Level;
 use std::time::{Duration, Instant};
 
 /// How long a poll waits for work. The next one brings new progress.
@@ -21,8 +22,10 @@ pub struct Report {
     pub running: Vec<(Attempt, Progress)>,
     /// Its questions.
     pub answering: Vec<u64>,
-    /// It takes another task.
-    pub has_room: bool,
+    /// What it waits for.
+    pub stalls: Stalls,
+    /// How many more tasks it takes.
+    pub room: u32,
     /// It ends.
     pub leaving: bool,
 }
@@ -58,13 +61,17 @@ impl Tasks {
             return Ok(Orders::default());
         }
         let now = Instant::now();
-        self.context.crew().hear(worker, answering, now)?;
+        {
+            let mut crew = self.context.crew();
+            crew.hear(worker, answering, now)?;
+            crew.hear_stalls(worker.id, report.stalls.clone());
+        }
         for (attempt, progress) in running.iter().filter(|(attempt, _)| self.counts(*attempt)) {
             self.context.crew().advance(*attempt, *progress, now);
         }
         while now.elapsed() < POLL && self.context.crew().has(worker.id) {
             let news = self.news.notified();
-            let begin = if report.has_room { self.take(worker).await? } else { None };
+            let begin = if report.room > 0 { self.take(report).await? } else { None };
             let stop: Vec<_> = running
                 .iter()
                 .map(|(attempt, _)| *attempt)
@@ -84,15 +91,19 @@ impl Tasks {
         self.context.ledger.peek(|state| state.agenda().attempted(attempt).is_some())
     }
 
-    async fn take(&self, worker: &Worker) -> Result<Option<Attempt>, Refusal> {
+    async fn take(&self, report: &Report) -> Result<Option<Attempt>, Refusal> {
         if !self.may_act().await {
             return Ok(None);
         }
         let _turn = self.choosing.lock().await;
-        let Some(attempt) = self.context.ledger.peek(|state| state.next_attempt(unix_ms())) else {
+        let next = |state: &MetaState| match barred_store(state, report) {
+            Some(store) => state.next_attempt_without(store, unix_ms()),
+            None => state.next_attempt(unix_ms()),
+        };
+        let Some(attempt) = self.context.ledger.peek(next) else {
             return Ok(None);
         };
-        match self.log(AgendaCommand::Take(attempt, worker.address.to_string())).await {
+        match self.log(AgendaCommand::Take(attempt, report.worker.address.to_string())).await {
             Err(refusal) if refusal.kind == RefusalKind::Conflict => Ok(None),
             taken => taken.map(|_| Some(attempt)),
         }
@@ -104,11 +115,24 @@ impl Tasks {
     }
 
     /// Ends an attempt. Does nothing unless it is the newest.
-    pub async fn finish(&self, attempt: Attempt, progress: Progress, ending: Ending) -> Result<(), Refusal> {
+    pub async fn finish(
+        &self,
+        attempt: Attempt,
+        progress: Progress,
+        mut ending: Ending,
+    ) -> Result<(), Refusal> {
         if !self.counts(attempt) {
             return Ok(());
         }
         self.may_change("a task").await?;
+        if let Ending::Done(findings) = &mut ending
+            && self.context.ledger.peek(MetaState::format_level) < Level::WORKERS
+        {
+            // The older format has no field for them, and they must not pass without a word.
+            findings.damaged_objects =
+                findings.damaged_objects.saturating_add(std::mem::take(&mut findings.archived_objects));
+        }
+
         let how = ending.name();
         if let Answer::Row(id) = self.log(AgendaCommand::End(attempt, progress, ending)).await? {
             let task = self.context.ledger.peek(|state| state.agenda().task(id).cloned())?;
@@ -121,4 +145,16 @@ impl Tasks {
         }
         Ok(())
     }
+}
+
+/// The store that has all other places of a worker. It does not get the last one: it may hang, or crawl for days.
+fn barred_store<'a>(state: &'a MetaState, report: &Report) -> Option<&'a str> {
+    if report.room > 1 {
+        return None;
+    }
+    let store_of = state.store_finder();
+    let tasks = report.running.iter().filter_map(|(attempt, _)| state.agenda().attempted(*attempt));
+    let mut stores = tasks.map(|task| store_of(&task.work));
+    let first = stores.next()??;
+    stores.all(|store| store == Some(first)).then_some(first)
 }

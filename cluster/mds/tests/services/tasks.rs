@@ -157,6 +157,35 @@ impl Lab {
         tokio::join!(call, answer_all).0
     }
 
+    /// A backup of volume `a` of this cluster.
+    async fn own_backup(&self, era: u64) -> pb::VolumeBackup {
+        let request =
+            pb::CreateBackupRequest { source: "a".into(), name: "any".into(), ..Default::default() };
+        let mut backups = self.backups();
+        let (_, asked) = tokio::join!(backups.create(request), self.answer(failure()));
+        let Question::List(pb::BackupAddress { cluster, volume_id, .. }) = asked else { panic!("{asked:?}") };
+        pb::VolumeBackup { cluster, volume_id, ..backup(era) }
+    }
+
+    /// The kinds of the open tasks.
+    async fn open_tasks(&self) -> Vec<String> {
+        let listed = TasksClient::new(self.channel.clone()).list(pb::ListTasksRequest::default()).await;
+        listed.unwrap().into_inner().tasks.into_iter().map(|task| task.kind).collect()
+    }
+
+    async fn await_warning(&mut self, words: &str) {
+        let end = Instant::now() + LIMIT;
+        loop {
+            let status =
+                format!("{:?}", self.base.cluster.status(pb::StatusRequest::default()).await.unwrap());
+            if status.contains(words) {
+                return;
+            }
+            assert!(Instant::now() < end, "{status}");
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    }
+
     async fn back_up(&self, name: &str) -> pb::CreateBackupReply {
         let request = pb::CreateBackupRequest { source: "a".into(), name: name.into(), ..Default::default() };
         self.backups().create(request).await.unwrap().into_inner()
@@ -191,7 +220,7 @@ async fn of_two_workers_on_one_task_only_the_later_can_end_it() {
 async fn a_named_backup_is_made_once_and_a_cancelled_one_is_deleted_also_by_the_next_leader() {
     let dir = tempfile::tempdir().unwrap();
     let lab = Lab::new(dir.path()).await;
-    let stored = [listing(&[pb::VolumeBackup { name: "old".into(), ..backup(1) }])];
+    let stored = [listing(&[pb::VolumeBackup { name: "old".into(), ..lab.own_backup(1).await }])];
     let old = lab.answering(lab.back_up("old"), stored.clone()).await;
     assert_eq!((old.id, old.existed, old.task), (backup(1).id, true, None));
     let (new, again) = (lab.answering(lab.back_up("new"), stored).await, lab.back_up("new").await);
@@ -245,6 +274,9 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
     let remove = pb::RemoveStoreRequest { name: "s".into() };
     refused(lab.backups().remove_store(remove).await, Code::FailedPrecondition, "restored volume r");
 
+    let again =
+        pb::RestoreBackupRequest { id: backup(1).id, volume: "r".into(), unused: true, ..Default::default() };
+    refused(lab.backups().restore(again).await, Code::AlreadyExists, "has been opened since");
     assert!(lab.restore("r", false).await.unwrap().existed);
     lab.finish(lab.take(1).await.0).await;
     assert!(matches!(lab.answer(found()).await, Question::Unpin(pin) if pin.user != failed.user));
@@ -259,7 +291,9 @@ async fn a_store_is_added_after_its_test_and_under_one_name() {
     let add = async |name, url| {
         lab.backups().add_store(store(name, url)).await.map(|reply| reply.get_ref().existed)
     };
-    assert!(add("s", "/s/").await.unwrap());
+    assert!(lab.answering(add("s", "/s/"), [listing(&[])]).await.unwrap());
+    let alias = pb::StoreAnswer { same_as: "s".into(), ..Default::default() };
+    refused(lab.answering(add("t", "/link"), [alias]).await, Code::AlreadyExists, "name=s");
     refused(add("s", "/t").await, Code::AlreadyExists, "url=/s");
     refused(add("t", "/s").await, Code::AlreadyExists, "name=s");
     refused(add("t t", "/t").await, Code::InvalidArgument, "letters");
@@ -287,10 +321,17 @@ async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
         rule: rule.into(),
     };
     refused(schedules.set(rule("every 1s keep 500")).await, Code::InvalidArgument, "limit=499");
+    let own = lab.own_backup(1).await;
     schedules.set(rule("every 1s keep 2")).await.unwrap();
     lab.finish(lab.take(1).await.0).await;
-    let made = |era, damaged_objects| pb::VolumeBackup { scheduled: true, damaged_objects, ..backup(era) };
-    lab.answer(listing(&[backup(1), made(2, 1), made(3, 0), made(4, 0), made(5, 1), made(6, 0)])).await;
+    let made = |era, damaged_objects| pb::VolumeBackup {
+        scheduled: true,
+        damaged_objects,
+        id: backup(era).id,
+        era,
+        ..own.clone()
+    };
+    lab.answer(listing(&[own.clone(), made(2, 1), made(3, 0), made(4, 0), made(5, 1), made(6, 0)])).await;
     for era in [2, 3] {
         assert!(
             matches!(lab.answer(listing(&[])).await, Question::Delete(gone) if gone.id == backup(era).id)
@@ -298,4 +339,101 @@ async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
     }
     lab.finish(lab.take(2).await.0).await;
     assert!(matches!(lab.answer(listing(&[])).await, Question::List(_)), "nothing else was deleted");
+}
+
+#[tokio::test]
+async fn a_listing_with_other_backups_than_were_asked_for_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let own = pb::VolumeBackup { name: "n".into(), ..lab.own_backup(1).await };
+    let request = pb::CreateBackupRequest { source: "a".into(), name: "n".into(), ..Default::default() };
+    for lie in [
+        vec![pb::VolumeBackup { cluster: "other".into(), ..own.clone() }],
+        vec![pb::VolumeBackup { volume_id: own.volume_id + 1, ..own.clone() }],
+        vec![pb::VolumeBackup { id: "../x".into(), ..own.clone() }],
+        vec![own.clone(), own.clone()],
+    ] {
+        let told = lab.answering(lab.backups().create(request.clone()), [listing(&lie)]).await;
+        refused(told, Code::FailedPrecondition, "not asked for");
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_stalls_is_named_and_gets_not_the_last_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut lab = Lab::new(dir.path()).await;
+    lab.back_up("").await;
+    let (stalled, _) = lab.take(1).await;
+    let verify = |store: &str| pb::VerifyBackupsRequest { store: store.into(), ..Default::default() };
+    lab.answering(lab.backups().add_store(store("t", "/t")), [listing(&[])]).await.unwrap();
+    lab.backups().verify(verify("s")).await.unwrap();
+    let other = lab.backups().verify(verify("t")).await.unwrap().into_inner();
+
+    let stalls = [(stalled.task, "backup store s does not answer".to_owned())].into();
+    let told = pb::PollWorkRequest { stalls, stalled_stores: vec!["s".into()], ..report(1, &[stalled], 1) };
+    assert_eq!(lab.poll_until(told, |reply| reply.orders.pop()).await.task, other.id);
+    let task = lab.task(stalled.task).await;
+    assert!(task.stalled && task.error.contains("store s"), "{task:?}");
+    lab.await_warning("makes no progress: backup store s").await;
+    lab.await_warning("reads of restored volumes wait for backup store s").await;
+
+    let all = |partial| pb::ListBackupsRequest { partial, ..Default::default() };
+    let answers = || [listing(&[backup(1)]), failure()];
+    refused(lab.answering(lab.backups().list(all(false)), answers()).await, Code::FailedPrecondition, "away");
+    let listed = lab.answering(lab.backups().list(all(true)), answers()).await.unwrap().into_inner();
+    assert_eq!((listed.backups.len(), listed.failures.len()), (1, 1));
+}
+
+#[tokio::test]
+async fn a_sweep_follows_a_deletion_in_a_full_store_and_a_failed_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let delete = pb::DeleteBackupRequest { id: backup(1).id, ..Default::default() };
+    for (full, tasks) in [(false, 0), (true, 1)] {
+        let answers = [listing(&[backup(1)]), pb::StoreAnswer { full, ..Default::default() }];
+        lab.answering(lab.backups().delete(delete.clone()), answers).await.unwrap();
+        assert_eq!(lab.open_tasks().await, vec!["sweep"; tasks]);
+    }
+    lab.finish(lab.take(1).await.0).await;
+
+    lab.back_up("").await;
+    let (attempt, failure) = (Some(lab.take(1).await.0), Some(pb::WorkFailure::default()));
+    lab.workers().finish(pb::FinishTaskRequest { attempt, failure, outcome: None }).await.unwrap();
+    assert!(matches!(lab.answer(listing(&[])).await, Question::Delete(_)));
+    assert!(matches!(lab.take(1).await.1, pb::task_order::Work::Sweep(_)));
+}
+
+#[tokio::test]
+async fn a_backup_that_was_restored_from_a_read_only_store_is_pinned_before_it_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let found = || listing(&[backup(1)]);
+    let unwritable = || pb::StoreAnswer { unwritable: "no rights".into(), ..found() };
+    let added =
+        lab.answering(lab.backups().add_store(store("s", "/s")), [unwritable()]).await.unwrap().into_inner();
+    assert!(added.read_only && added.warnings[0].contains("no rights"), "{added:?}");
+    assert!(lab.answering(lab.restore("r", true), [found(), unwritable()]).await.unwrap().unpinned);
+
+    let create = pb::CreateBackupRequest { source: "a".into(), ..Default::default() };
+    refused(lab.backups().create(create).await, Code::FailedPrecondition, "read-only");
+    let delete = pb::DeleteBackupRequest { id: backup(1).id, ..Default::default() };
+    refused(
+        lab.answering(lab.backups().delete(delete.clone()), [found()]).await,
+        Code::FailedPrecondition,
+        "read-only",
+    );
+
+    lab.answering(lab.backups().add_store(store("s", "/s")), [listing(&[])]).await.unwrap();
+    let without_pin =
+        lab.answering(lab.backups().delete(delete.clone()), [found(), found(), failure()]).await;
+    refused(without_pin, Code::FailedPrecondition, "can not be pinned");
+    let store = async {
+        for _listing in 0..2 {
+            lab.answer(found()).await;
+        }
+        assert!(matches!(lab.answer(found()).await, Question::Pin(pin) if !pin.optional));
+        assert!(matches!(lab.answer(found()).await, Question::Delete(_)));
+    };
+    let mut backups = lab.backups();
+    tokio::join!(backups.delete(delete), store).0.unwrap();
 }

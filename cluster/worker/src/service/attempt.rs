@@ -1,9 +1,11 @@
 //! One attempt at a task, from its order to the report of its end.
 
+use super::stall::{Stall, Waiting};
 use super::translate::{self, Failed};
 use crate::Shared;
 use crate::tasks::{self, Filled};
 use spline_backup::{Error, Job, Progress, Store};
+use spline_client::Waits;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::task_order::Work;
 use spline_types::{Era, VolumeId};
@@ -20,6 +22,7 @@ pub(super) struct Attempt {
     /// A flatten counts in this, all others in `progress`.
     filled: Filled,
     progress: Progress,
+    pub(super) stall: Stall,
     has_ended: AtomicBool,
 }
 
@@ -32,8 +35,8 @@ impl Attempt {
             Some(Work::Verify(_)) => "verify",
             None => "unknown",
         };
-        let (filled, progress, has_ended) = Default::default();
-        Self { task: order.task, number: order.attempt, kind, filled, progress, has_ended }
+        let (filled, progress, stall, has_ended) = Default::default();
+        Self { task: order.task, number: order.attempt, kind, filled, progress, stall, has_ended }
     }
 
     pub(super) fn report(&self) -> pb::TaskAttempt {
@@ -64,7 +67,7 @@ impl Attempt {
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>, order: pb::TaskOrder) {
         let Self { task, kind, .. } = *self;
         tracing::info!(task, attempt = self.number, kind, "attempt begins");
-        let (outcome, failure) = match self.work(&shared, order).await {
+        let (outcome, failure) = match self.watched(&shared, order).await {
             Ok(outcome) => (Some(outcome), None),
             Err(Failed(failure)) => {
                 tracing::warn!(task, kind, error = failure.message, "attempt has failed");
@@ -78,29 +81,61 @@ impl Attempt {
         }
     }
 
-    async fn work(&self, shared: &Shared, order: pb::TaskOrder) -> Result<pb::TaskOutcome, Failed> {
-        let store = || shared.stores.open(&translate::place(order.store));
-        match order.work.ok_or_else(Failed::unknown)? {
+    /// Does the work, unless it stands still for too long.
+    async fn watched(&self, shared: &Shared, order: pb::TaskOrder) -> Result<pb::TaskOutcome, Failed> {
+        let work = order.work.ok_or_else(Failed::unknown)?;
+        let place = translate::place(order.store);
+        // A flatten may have none, and needs no keys for one.
+        let store = shared.stores.open(&place);
+        let (waits, is_indirect) = (Waits::default(), matches!(work, Work::Flatten(_)));
+        let look = || Waiting {
+            copysets: waits.all(),
+            store: &place.name,
+            silence: store.as_ref().map(Store::silent_for).unwrap_or_default(),
+            is_indirect,
+        };
+        tokio::select! {
+            biased;
+            ended = waits.watch(self.work(shared, work, &place.name, store.clone())) => ended,
+            reason = self.stall.watch(look) => {
+                self.ended(shared, "stalled");
+                Err(Failed::new(reason, true))
+            }
+        }
+    }
+
+    async fn work(
+        &self,
+        shared: &Shared,
+        work: Work,
+        name: &str,
+        store: Result<Store, Error>,
+    ) -> Result<pb::TaskOutcome, Failed> {
+        let failed = |error| Failed::at(name, error);
+        let store = store.map_err(failed);
+        match work {
             Work::Flatten(work) => {
                 let clone =
                     shared.client.flattener(VolumeId::new(work.volume_id), work.segments, work.layers)?;
                 tasks::flatten(shared, &clone, &self.filled).await?;
                 Ok(pb::TaskOutcome::default())
             }
-            Work::Backup(work) => self.back_up(shared, &store()?, work).await,
-            Work::Sweep(work) => Ok(self.sweep(&store()?, work).await?),
-            Work::Verify(work) => Ok(self.verify(&store()?, work).await?),
+            Work::Backup(work) => self.back_up(shared, name, &store?, work).await,
+            Work::Sweep(work) => self.sweep(&store?, work).await.map_err(failed),
+            Work::Verify(work) => self.verify(&store?, work).await.map_err(failed),
         }
     }
 
     async fn back_up(
         &self,
         shared: &Shared,
+        name: &str,
         store: &Store,
         work: pb::BackupWork,
     ) -> Result<pb::TaskOutcome, Failed> {
+        let failed = |error| Failed::at(name, error);
         let job = Job {
-            backup: translate::backup(work.backup)?,
+            backup: translate::backup(work.backup).map_err(failed)?,
             attempt: self.number,
             era: Era::new(work.era),
             volume_name: work.volume,
@@ -110,7 +145,7 @@ impl Attempt {
             full: work.full,
         };
         let snapshot = shared.client.open_snapshot_at(job.backup.family.volume, job.era).await?;
-        let made = tasks::back_up(shared, snapshot, store, &job, &self.progress).await?;
+        let made = tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
         let base = made.base.map(|id| id.to_string()).unwrap_or_default();
         Ok(pb::TaskOutcome { base, mismatch: made.mismatch, ..Default::default() })
     }
@@ -123,6 +158,7 @@ impl Attempt {
                 sum.objects += swept.removed_objects;
                 sum.removed_bytes += swept.removed_bytes;
                 sum.damaged_objects += swept.damaged_objects;
+                sum.archived_objects += swept.archived_objects;
             }
         }
         errors.first.map_or(Ok(sum), Err)
@@ -137,6 +173,7 @@ impl Attempt {
             {
                 sum.objects += found.objects;
                 sum.damaged_objects += found.damaged_objects;
+                sum.archived_objects += found.archived_objects;
                 sum.hurt.extend(found.hurt.iter().map(ToString::to_string));
                 sum.hurt.truncate(HURT_MAX);
             }

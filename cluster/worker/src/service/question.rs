@@ -2,8 +2,10 @@
 
 use super::translate::{self, Failed};
 use crate::Shared;
+use crate::stores::Place;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_backup::{Error, Listed, Store};
+use spline_backup::{Error, Listed, Probed, Store};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question;
 use std::sync::Arc;
@@ -11,6 +13,8 @@ use std::time::Duration;
 
 /// Longest time for a question. The metadata server waits a minute.
 const LIMIT: Duration = Duration::from_secs(55);
+/// Longest time for the few small requests that compare two stores.
+const COMPARISON_LIMIT: Duration = Duration::from_secs(10);
 /// Volumes whose backups are listed at once, because each waits for several requests in a row.
 const FAMILIES_AT_ONCE: usize = 16;
 
@@ -24,10 +28,17 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
         None => "unknown",
     };
     let mut answer = pb::StoreAnswer { question: asked.id, ..Default::default() };
-    let late = |_| {
-        Err(Error::Unavailable(format!("the store is too slow, check it: limit={}s", LIMIT.as_secs())).into())
+    let place = translate::place(asked.store);
+    let late = |_| Err(Error::Unavailable(format!("it is too slow, check it: limit={}s", LIMIT.as_secs())));
+    let result = match asked.question {
+        Some(question) => {
+            let found =
+                tokio::time::timeout(LIMIT, find(&shared, &place, question, asked.others, &mut answer)).await;
+            found.unwrap_or_else(late).map_err(|error| Failed::at(&place.name, error))
+        }
+        None => Err(Failed::unknown()),
     };
-    let result = tokio::time::timeout(LIMIT, find(&shared, asked, &mut answer)).await.unwrap_or_else(late);
+
     shared.metrics.questions.count(kind, if result.is_ok() { "ok" } else { "failed" });
     if let Err(Failed(failure)) = result {
         tracing::warn!(kind, error = failure.message, "a question about a store has failed");
@@ -38,23 +49,61 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
     }
 }
 
-async fn find(shared: &Shared, asked: pb::StoreQuestion, answer: &mut pb::StoreAnswer) -> Result<(), Failed> {
-    let place = translate::place(asked.store);
-    let store = shared.stores.open(&place)?;
-    match asked.question.ok_or_else(Failed::unknown)? {
-        Question::Test(_) => drop(store.probe().await?),
+async fn find(
+    shared: &Shared,
+    place: &Place,
+    question: Question,
+    others: Vec<pb::BackupStore>,
+    answer: &mut pb::StoreAnswer,
+) -> Result<(), Error> {
+    let store = shared.stores.open(place)?;
+    match question {
+        Question::Test(_) => {
+            let Probed { is_new, read_only, warnings } = store.probe().await?;
+            (answer.is_new, answer.warnings) = (is_new, warnings);
+            answer.unwritable = read_only.filter(|_| !place.read_only).unwrap_or_default();
+            compare(shared, &store, others, answer).await;
+        }
         Question::List(filter) => {
             let found = list(&store, filter).await?;
             answer.backups = found.into_iter().map(|listed| translate::listed(&place.name, listed)).collect();
         }
-        Question::Delete(backup) => store.delete(&translate::backup(Some(backup))?).await.map(drop)?,
+        Question::Delete(backup) => {
+            answer.full = store.delete(&translate::backup(Some(backup))?).await?.was_full
+        }
         Question::Pin(pin) => {
-            let info = store.pin(&translate::backup(pin.backup)?, &pin.user).await?;
+            let backup = translate::backup(pin.backup)?;
+            let info = match store.pin(&backup, &pin.user).await {
+                Err(why @ (Error::ReadOnly(_) | Error::Full(_))) if pin.optional => {
+                    answer.unwritable = why.to_string();
+                    store.info(&backup).await?
+                }
+                pinned => pinned?,
+            };
             answer.segments = info.segments.iter().map(|index| index.get()).collect();
         }
         Question::Unpin(pin) => store.unpin(&translate::backup(pin.backup)?, &pin.user).await?,
     }
     Ok(())
+}
+
+/// Looks for another store that is the same place. One that is away must not keep a new store from being added.
+async fn compare(shared: &Shared, store: &Store, others: Vec<pb::BackupStore>, answer: &mut pb::StoreAnswer) {
+    let compare = |other| async move {
+        let other = translate::place(Some(other));
+        let is_same = async { store.same_as(&shared.stores.open(&other)?).await };
+        let is_same = tokio::time::timeout(COMPARISON_LIMIT, is_same).await;
+        (other.name, is_same.ok().and_then(Result::ok))
+    };
+    for (name, is_same) in join_all(others.into_iter().map(compare)).await {
+        match is_same {
+            Some(true) => answer.same_as = name,
+            Some(false) => {}
+            None => answer.warnings.push(format!(
+                "store {name} does not answer; make sure that it is not the same place as this one"
+            )),
+        }
+    }
 }
 
 async fn list(store: &Store, filter: pb::BackupAddress) -> Result<Vec<Listed>, Error> {

@@ -7,9 +7,9 @@ use spline_rpc::mds as pb;
 use spline_types::{Fault, VolumeId};
 
 pub(super) fn place(store: Option<pb::BackupStore>) -> Place {
-    let pb::BackupStore { name, url, endpoint, region } = store.unwrap_or_default();
+    let pb::BackupStore { name, url, endpoint, region, read_only } = store.unwrap_or_default();
     let given = |text: String| (!text.is_empty()).then_some(text);
-    Place { name, url, endpoint: given(endpoint), region: given(region) }
+    Place { name, url, endpoint: given(endpoint), region: given(region), read_only }
 }
 
 pub(super) fn backup(address: Option<pb::BackupAddress>) -> Result<BackupRef, Error> {
@@ -62,6 +62,7 @@ pub(super) fn listed(store: &str, listed: Listed) -> pb::VolumeBackup {
         deleted: listed.deleted,
         pins: listed.pins,
         damaged_objects: listed.damaged_objects,
+        archived: listed.archived,
         ..described
     }
 }
@@ -70,8 +71,23 @@ pub(super) fn listed(store: &str, listed: Listed) -> pb::VolumeBackup {
 pub(super) struct Failed(pub(super) pb::WorkFailure);
 
 impl Failed {
-    fn new(message: String, transient: bool) -> Self {
+    pub(super) fn new(message: String, transient: bool) -> Self {
         Self(pb::WorkFailure { message, transient, ..Default::default() })
+    }
+
+    /// Says which store has failed. The library knows only its location.
+    pub(super) fn at(store: &str, error: Error) -> Self {
+        let whose = match error {
+            Error::Full(_) => format!("backup store {store} is full: "),
+            Error::Invalid(_) | Error::NotFound(_) | Error::Source(_) => String::new(),
+            _ => format!("backup store {store}: "),
+        };
+        Self(pb::WorkFailure {
+            message: format!("{whose}{error}"),
+            transient: error.is_transient(),
+            not_found: matches!(error, Error::NotFound(_)),
+            invalid: matches!(error, Error::Invalid(_)),
+        })
     }
 
     /// Another worker may have a newer build.
@@ -83,17 +99,6 @@ impl Failed {
             ),
             true,
         )
-    }
-}
-
-impl From<Error> for Failed {
-    fn from(error: Error) -> Self {
-        Self(pb::WorkFailure {
-            message: error.to_string(),
-            transient: error.is_transient(),
-            not_found: matches!(error, Error::NotFound(_)),
-            invalid: matches!(error, Error::Invalid(_)),
-        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tasks outlive their workers and the commands that began them, and end when they are cancelled.
 
-use crate::site::{MIB, Model, Site, id_of};
+use crate::site::{MIB, Model, Site, id_of, objects};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -96,4 +96,33 @@ fn ctrl_c_ends_the_wait_and_cancel_ends_the_task() -> anyhow::Result<()> {
     site.says("backup ls", 1, "no worker")?;
     site.says("flatten child --no-wait", 0, "no worker")?;
     site.says("task wait 999999", 4, "999999")
+}
+
+#[test]
+fn a_store_has_one_name_may_change_its_disk_and_may_be_read_only() -> anyhow::Result<()> {
+    let site = Site::start("")?;
+    let model = Model::create(&site.cluster, "vm", MIB, &[(0, 4096)])?;
+    let (path, link) = (site.store.display(), site.store.with_extension("link"));
+    std::os::unix::fs::symlink(&site.store, &link)?;
+    site.says(&format!("backup store add second {}", link.display()), 3, "name=local")?;
+
+    std::fs::rename(&site.store, site.store.with_extension("shelved"))?;
+    std::fs::create_dir(&site.store)?;
+    site.says(&format!("backup store add local {path}"), 0, "the store is empty")?;
+    let id = site.back_up("vm")?;
+
+    let before = objects(&site.store, "")?;
+    ensure!(site.run(&format!("backup store add local {path} --read-only"))?["read_only"] == true);
+    for line in ["backup create vm", "backup sweep", "backup schedule vm every 1h keep 1"] {
+        site.says(line, 1, "read-only")?;
+    }
+    site.says("backup restore vm new --lazy", 2, &format!("spline backup restore {id} new --lazy"))?;
+    site.says(&format!("backup restore {id} new --lazy"), 0, "no pin")?;
+    ensure!(objects(&site.store, "")? == before);
+
+    ensure!(site.run(&format!("backup store add local {path}"))?["read_only"] == false);
+    site.run(&format!("backup rm {id} --yes"))?;
+    site.run("backup sweep")?;
+    model.is_in(&site.cluster, "new")?;
+    site.says(&format!("backup restore {id} new"), 3, "has been opened since")
 }

@@ -32,7 +32,7 @@ pub enum AgendaCommand {
     End(Attempt, Progress, Ending),
     /// Cancels a task, or ends its alarm.
     Cancel(RowId),
-    /// Adds a store that was tested.
+    /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and its tasks pause no longer.
     AddStore(Location),
     /// Forgets a store and its chores.
     RemoveStore(String),

@@ -16,6 +16,10 @@ impl fmt::Display for RowId {
     }
 }
 
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// Where backups are kept. Its keys are known only to workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
@@ -27,6 +31,9 @@ pub struct Location {
     pub endpoint: String,
     /// May be empty.
     pub region: String,
+    /// Nothing is written to it, not even pins. Not before format 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: bool,
 }
 
 /// A backup store.
@@ -118,6 +125,11 @@ impl Work {
         }
     }
 
+    /// The store that it writes to.
+    pub fn written_store(&self) -> Option<&str> {
+        self.store().filter(|_| !matches!(self, Self::Verify { .. }))
+    }
+
     /// The backup that it makes.
     pub const fn backup(&self) -> Option<&Backup> {
         match self {
@@ -195,6 +207,16 @@ pub struct Findings {
     pub damaged_objects: u64,
     /// Some backups that need those.
     pub hurt: Vec<String>,
+    /// Objects that are needed, but can not be read at once. Not before format 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub archived_objects: u64,
+}
+
+impl Findings {
+    /// Whether an operator must hear of them.
+    pub const fn are_bad(&self) -> bool {
+        self.mismatch || self.damaged_objects > 0 || self.archived_objects > 0
+    }
 }
 
 /// Something long that a worker does.

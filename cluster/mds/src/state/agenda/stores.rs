@@ -6,12 +6,27 @@ use crate::state::MetaState;
 use crate::state::record::Volume;
 use crate::state::rows::Key;
 use crate::state::snapshots::{NewClone, SnapshotId};
-use spline_types::VolumeId;
+use spline_types::{Level, VolumeId};
+use std::collections::BTreeMap;
 
 /// The search for a backup asks all stores at once.
 const STORES_MAX: usize = 32;
 /// The layer of a pin whose volume is not made yet.
 pub(super) const NO_LAYER: VolumeId = VolumeId::new(0);
+
+impl Location {
+    /// Refuses if nothing may be written to it.
+    pub fn require_writable(&self) -> Result<(), Refusal> {
+        match self.read_only {
+            false => Ok(()),
+            true => Err(Refusal::precondition(format!(
+                "the backup store is read-only; use another one, or let the workers write to it and run `spline backup store add` \
+                 for it again: store={}",
+                self.name
+            ))),
+        }
+    }
+}
 
 impl Agenda {
     /// All stores.
@@ -40,7 +55,12 @@ impl Agenda {
         }
     }
 
-    /// Whether this very store was added before.
+    /// Whether there is such a store, and nothing may be written to it.
+    pub fn is_read_only(&self, name: &str) -> bool {
+        self.stores().any(|store| store.location.name == name && store.location.read_only)
+    }
+
+    /// Whether this very store was added before, read-only or not.
     ///
     /// # Errors
     /// `Exists` if only its name or only its place is known. Under two names, one schedule would delete the backups of the other.
@@ -48,10 +68,12 @@ impl Agenda {
         let clashes =
             |old: &&Location| old.name == new.name || (&old.url, &old.endpoint) == (&new.url, &new.endpoint);
         match self.stores().map(|store| &store.location).find(clashes) {
-            Some(old) if old != new => Err(Refusal::exists(format!(
-                "a backup store of this name or at this place exists, use or remove it: name={} url={}",
-                old.name, old.url
-            ))),
+            Some(old) if *old != (Location { read_only: old.read_only, ..new.clone() }) => {
+                Err(Refusal::exists(format!(
+                    "a backup store of this name or at this place exists, use or remove it: name={} url={}",
+                    old.name, old.url
+                )))
+            }
             old => Ok(old.is_some()),
         }
     }
@@ -68,12 +90,38 @@ impl MetaState {
         self.children(SnapshotId::all_of(pin.layer)).find_map(|clone| self.owner(clone))
     }
 
+    /// Finds the store on which work depends. A flatten depends on that of the backup below its volume.
+    pub fn store_finder<'a>(&'a self) -> impl Fn(&'a Work) -> Option<&'a str> {
+        let stores: BTreeMap<_, _> =
+            self.agenda.pins.values().map(|pin| (pin.layer, pin.backup.store.as_str())).collect();
+        move |work| match work {
+            Work::Flatten(id) => {
+                self.layers(self.volume(*id)?).find_map(|layer| stores.get(&layer.id.volume).copied())
+            }
+            _ => work.store(),
+        }
+    }
+
     pub(super) fn add_store(&mut self, location: Location, now_ms: u64) -> Result<(), Refusal> {
         if !self.agenda.has_store(&location)? {
             require_room(self.agenda.stores.len(), STORES_MAX, "backup stores, remove one")?;
             self.add_to_agenda(Row::Store(Store { location, swept_ms: now_ms }));
+        } else if self.format_level() >= Level::WORKERS {
+            self.renew_store(&location);
         }
         Ok(())
+    }
+
+    /// A known store has passed its test, perhaps with another disk.
+    fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
+        for (id, store) in self.agenda.stores.iter_mut().filter(|(_, store)| store.location.name == *name) {
+            store.location.read_only = *read_only;
+            self.changed.insert(Key::Agenda(*id));
+        }
+        for (id, task) in self.agenda.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name)) {
+            task.retry_ms = 0;
+            self.changed.insert(Key::Agenda(*id));
+        }
     }
 
     pub(super) fn remove_store(&mut self, name: &str) -> Result<(), Refusal> {

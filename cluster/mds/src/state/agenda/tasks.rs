@@ -13,6 +13,8 @@ use std::collections::BTreeSet;
 
 /// With their pauses, so many failures outlast an outage of an hour. A task that kills its workers ends too.
 pub(super) const FAILURES_MAX: u32 = 20;
+/// After so many failures a task goes behind the others. A single one may come from a restart.
+const FAILURES_LAST: u32 = 2;
 /// The pause after a failure doubles from a second up to this.
 const PAUSE_MAX_MS: u64 = 300_000;
 /// Ended tasks that are remembered: enough for those who wait for one to see its end.
@@ -78,6 +80,12 @@ impl Agenda {
             .filter(|task| task.stage == Stage::Running && task.attempt == attempt.number)
     }
 
+    /// Whether a backup to this store has failed, and nothing has settled that. It may be full.
+    pub fn has_failed_backup(&self, store: &str) -> bool {
+        let mut failed = self.ended.values().filter(|task| task.alarms && task.stage == Stage::Failed);
+        failed.any(|task| task.work.backup().is_some_and(|backup| backup.address.store == store))
+    }
+
     /// All such attempts.
     pub fn attempts(&self) -> impl Iterator<Item = Attempt> {
         let running = self.open.iter().filter(|(_, task)| task.stage == Stage::Running);
@@ -86,14 +94,30 @@ impl Agenda {
 }
 
 impl MetaState {
-    /// The attempt that should begin next. Flattens go first, because guests feel them.
+    /// The attempt that should begin next. Flattens go first, because guests feel them. Tasks that keep failing go last, and take
+    /// turns: each may hold a place for a while in vain.
     pub fn next_attempt(&self, now_ms: u64) -> Option<Attempt> {
+        self.next_attempt_of(now_ms, |_| true)
+    }
+
+    /// The same, among the tasks that do not depend on this store.
+    pub fn next_attempt_without(&self, store: &str, now_ms: u64) -> Option<Attempt> {
+        let store_of = self.store_finder();
+        self.next_attempt_of(now_ms, |work| store_of(work) != Some(store))
+    }
+
+    fn next_attempt_of<'a>(&'a self, now_ms: u64, fits: impl Fn(&'a Work) -> bool) -> Option<Attempt> {
         let mut lanes = BTreeSet::new();
         // A longer pause than any shows that the clock was set back.
         let pauses = |task: &Task| (now_ms + 1..=now_ms + PAUSE_MAX_MS).contains(&task.retry_ms);
+        let rank = |task: &Task| match task.failures {
+            ..FAILURES_LAST => (false, !matches!(task.work, Work::Flatten(_)), 0),
+            _ => (true, true, task.retry_ms),
+        };
         (self.agenda.open.iter())
             .filter(|(id, task)| lanes.insert(task.work.lane()) && !pauses(task) && self.may_take(**id, task))
-            .min_by_key(|(_, task)| !matches!(task.work, Work::Flatten(_)))
+            .filter(|(_, task)| fits(&task.work))
+            .min_by_key(|(_, task)| rank(task))
             .map(|(id, task)| Attempt { task: *id, number: task.attempt + 1 })
     }
 
@@ -120,6 +144,7 @@ impl MetaState {
 
     pub(super) fn start_task(&mut self, work: Work, now_ms: u64) -> Result<RowId, Refusal> {
         work.store().map(|store| self.agenda.store(store)).transpose()?;
+        work.written_store().map(|store| self.agenda.store(store)?.require_writable()).transpose()?;
         work.backup().map(|backup| self.ready(backup.snapshot())).transpose()?;
         // A sweep or check that has begun may have passed what the caller means.
         let will_do = |task: &Task| {
@@ -253,8 +278,7 @@ impl MetaState {
         }
         self.trim_history();
         task.ended_ms = now_ms;
-        task.alarms =
-            task.stage == Stage::Failed || task.findings.mismatch || task.findings.damaged_objects > 0;
+        task.alarms = task.stage == Stage::Failed || task.findings.are_bad();
         self.put_on_agenda(id, Row::Task(task.into()));
     }
 

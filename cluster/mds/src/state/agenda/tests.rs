@@ -332,6 +332,75 @@ fn restored_metadata_trusts_no_old_attempt_and_removes_nothing_from_the_store() 
     assert!(lab.state.agenda.flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
 }
 
+fn store(name: &str, read_only: bool) -> Location {
+    Location { name: name.into(), url: format!("/{name}"), read_only, ..Location::default() }
+}
+
+#[test]
+fn tasks_that_keep_failing_go_last_and_a_store_can_be_passed_over() {
+    let mut lab = Lab::new();
+    lab.log(AddStore(store("t", false)));
+    let flatten = lab.log(Start(Work::Flatten(VOLUME)));
+    let backup = lab.back_up("1");
+    let other = lab.log(Start(Work::Sweep { store: "t".into(), all_clusters: false }));
+    let beside = lab.state.next_attempt_without("s", lab.now).unwrap();
+    assert_eq!(beside.task, other, "the flatten reads from that store too");
+
+    for expected in [flatten, flatten, backup, backup, other, other, flatten, backup] {
+        assert_eq!(lab.state.next_attempt(lab.now).unwrap().task, expected);
+        lab.work(Ending::Hindered("stalled".into()));
+        lab.now += HOUR;
+    }
+}
+
+#[test]
+fn a_store_that_is_added_again_ends_pauses_and_may_become_read_only() {
+    let mut lab = Lab::new();
+    lab.apply(Command::RaiseLevel { level: Level::WORKERS, force: false }).unwrap();
+    let backup = lab.back_up("1");
+    lab.work(Ending::Hindered("not mounted".into()));
+    assert_eq!(lab.state.next_attempt(lab.now), None);
+    lab.log(AddStore(store("s", false)));
+    assert_eq!(lab.take().task, backup);
+
+    lab.log(AddStore(store("s", true)));
+    lab.now += SWEEP_EVERY_MS;
+    lab.log(Upkeep);
+    assert!(lab.state.agenda.open.is_empty() && lab.state.agenda.ended[&backup].error.contains("read-only"));
+    lab.refuses(sweep(), "read-only");
+    lab.log(Start(Work::Verify { store: "s".into(), only: None, percent: 5 }));
+    lab.log(AddStore(store("s", false)));
+    assert!(lab.state.needs_upkeep(lab.now), "its sweep is due");
+}
+
+#[test]
+fn archived_objects_are_warned_of_until_a_sweep_finds_none() {
+    let mut lab = Lab::new();
+    for (archived_objects, warnings) in [(3, "backup_damaged"), (0, "")] {
+        lab.log(sweep());
+        lab.work(Ending::Done(Findings { archived_objects, ..Findings::default() }));
+        assert_eq!(lab.warnings(false), warnings);
+    }
+}
+
+#[test]
+fn the_fields_of_format_7_keep_their_bytes() {
+    let archived = Ending::Done(Findings { archived_objects: 2, ..Findings::default() });
+    for (change, golden) in [
+        (
+            AddStore(store("s", true)),
+            r#"{"add_store":{"name":"s","url":"/s","endpoint":"","region":"","read_only":true}}"#,
+        ),
+        (
+            End(Attempt { task: COUNTER, number: 1 }, Progress::default(), archived),
+            r#""hurt":[],"archived_objects":2}"#,
+        ),
+    ] {
+        let written = String::from_utf8(Command::Agenda(change.into(), 9).encode(Level::WORKERS)).unwrap();
+        assert!(written.starts_with(r#"{"v":7,"#) && written.contains(golden), "{written}");
+    }
+}
+
 #[test]
 fn rows_and_commands_keep_their_bytes() {
     let mut lab = Lab::new();

@@ -38,6 +38,9 @@ impl MetaState {
                 Stage::Failed,
                 "the metadata was restored; `spline backup ls` shows whether the backup was finished",
             )),
+            _ if task.work.written_store().is_some_and(|store| self.agenda.is_read_only(store)) => {
+                Some((Stage::Failed, "its store has become read-only"))
+            }
             _ => None,
         }
     }
@@ -53,8 +56,9 @@ impl MetaState {
             NO_LAYER => now_ms.abs_diff(pin.created_ms) >= RESTORE_LIMIT_MS,
             _ => self.user_of(pin).is_none(),
         };
-        let unswept =
-            stores.iter().filter(move |(_, store)| now_ms.abs_diff(store.swept_ms) >= SWEEP_EVERY_MS);
+        let unswept = stores.iter().filter(move |(_, store)| {
+            !store.location.read_only && now_ms.abs_diff(store.swept_ms) >= SWEEP_EVERY_MS
+        });
         ends.chain(orphans.map(|(id, _)| (*id, Step::Unschedule)))
             .chain(pins.iter().filter(move |(_, pin)| is_spent(pin)).map(|(id, _)| (*id, Step::Release)))
             .chain(unswept.map(|(id, store)| (*id, Step::Sweep(store.clone()))))
