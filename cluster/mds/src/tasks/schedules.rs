@@ -50,7 +50,7 @@ impl Tasks {
         self.may_change("a schedule").await?;
         let volume = self.volume(name).await?.id;
         let store = match store {
-            Some(store) => Some(self.store(store).await?.name),
+            Some(store) => Some(self.writable_store(store).await?.name),
             None => snapshot_name(name).map(|_| None)?,
         };
 
@@ -136,6 +136,7 @@ impl Tasks {
 
     async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
         let start = async {
+            self.writable_store(store).await?;
             let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
             self.log(AgendaCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
         };
