@@ -33,12 +33,12 @@ use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// The default filter. The raft library logs every heartbeat at `info`.
-const DEFAULT: &str = "info,openraft=warn";
+/// The default filter. The raft library logs every heartbeat at `info`, and the late messages of every election at `warn`.
+const DEFAULT: &str = "info,openraft=error";
 /// Recent messages of this process.
 static LIMITER: LazyLock<Arc<Limiter>> = LazyLock::new(Arc::default);
 
-/// Sets up logging of this process. The filter is `SPLINE_LOG`, else `RUST_LOG`, else `info` with `warn` for the raft library; see
+/// Sets up logging of this process. The filter is `SPLINE_LOG`, else `RUST_LOG`, else `info` with `error` for the raft library; see
 /// [`completed`].
 ///
 /// # Errors
@@ -97,7 +97,8 @@ fn filter(default: &str) -> anyhow::Result<(EnvFilter, Vec<String>)> {
 
 /// Completes a filter to what it probably means. A filter that only names parts of a program, such as `RUST_LOG=myapp=debug` for another
 /// program, would turn everything else off, errors included. So warnings are added to it. By the rules of filters, a single word that is
-/// not a level names a part of the program. It may also be a misspelt level, so such words are returned too.
+/// not a level names a part of the program. It may also be a misspelt level, so such words are returned too. The raft library
+/// tells more than errors only if it is named, or at `debug`.
 fn completed(written: &str, default: &str) -> (String, Vec<String>) {
     let mut parts: Vec<String> = written.split(',').map(part).filter(|part| !part.is_empty()).collect();
     if parts.is_empty() {
@@ -108,6 +109,10 @@ fn completed(written: &str, default: &str) -> (String, Vec<String>) {
     let strange = strange.cloned().collect();
     if !parts.iter().any(is_level) {
         parts.insert(0, "warn".to_owned());
+    }
+    let is_usual = |part: &String| matches!(part.parse(), Ok(LevelFilter::WARN | LevelFilter::INFO));
+    if parts.iter().any(is_usual) && !parts.iter().any(|part| part.starts_with("openraft")) {
+        parts.push("openraft=error".to_owned());
     }
     (parts.join(","), strange)
 }
@@ -152,14 +157,14 @@ mod tests {
     #[test]
     fn no_filter_switches_warnings_off_unless_it_says_so() {
         for (written, meant) in [
-            ("", "info,openraft=warn"),
-            (" ", "info,openraft=warn"),
+            ("", "info,openraft=error"),
+            (" ", "info,openraft=error"),
             ("debug", "debug"),
-            ("info ", "info"),
-            ("warning", "warn"),
+            ("info ", "info,openraft=error"),
+            ("warning", "warn,openraft=error"),
             ("Warning, openraft = WARNING", "warn,openraft=warn"),
-            ("myapp=debug", "warn,myapp=debug"),
-            ("spline_gateway[{volume=a}]=debug", "warn,spline_gateway[{volume=a}]=debug"),
+            ("myapp=debug", "warn,myapp=debug,openraft=error"),
+            ("spline_gateway[{volume=a}]=debug", "warn,spline_gateway[{volume=a}]=debug,openraft=error"),
             ("error,myapp=debug", "error,myapp=debug"),
             ("myapp=debug,off", "myapp=debug,off"),
         ] {
@@ -171,8 +176,11 @@ mod tests {
     #[test]
     fn a_word_that_is_no_level_is_told() {
         let told = |written| completed(written, DEFAULT);
-        assert_eq!(told("verbose"), ("warn,verbose".to_owned(), vec!["verbose".to_owned()]));
-        assert_eq!(told("info,verbose"), ("info,verbose".to_owned(), vec!["verbose".to_owned()]));
+        assert_eq!(told("verbose"), ("warn,verbose,openraft=error".to_owned(), vec!["verbose".to_owned()]));
+        assert_eq!(
+            told("info,verbose"),
+            ("info,verbose,openraft=error".to_owned(), vec!["verbose".to_owned()])
+        );
         assert_eq!(told("spline_gateway::link").1, Vec::<String>::new());
     }
 }
