@@ -7,7 +7,7 @@ use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::agenda::{Address, Attempt, Ending, Findings, Location, Progress, RowId, Work};
 use crate::tasks::clipped;
-use crate::tasks::crew::Worker;
+use crate::tasks::crew::{Stalls, Worker};
 use crate::tasks::relay::{Question, Reply};
 use crate::tasks::work::{Orders, Report};
 use spline_rpc::mds as pb;
@@ -20,6 +20,8 @@ use tonic::{Request, Response, Status};
 
 /// Most hurt backups that a task's row names. `backup ls` shows all.
 const HURT_MAX: usize = 16;
+/// Most warnings of a test, and most stalled attempts and stores of a worker: as many as it can have.
+const NOTES_MAX: usize = 64;
 
 #[tonic::async_trait]
 impl pb::workers_server::Workers for Service {
@@ -66,7 +68,18 @@ impl pb::workers_server::Workers for Service {
         self.serve("workers.answer", async {
             let backups = asked.backups.into_iter().map(listed).collect();
             let segments = asked.segments.into_iter().map(SegmentIndex::new).collect();
-            let answer = asked.failure.map(refusal).map_or(Ok(Reply { backups, segments }), Err);
+            let warnings = asked.warnings.iter().take(NOTES_MAX).map(|text| clipped(text)).collect();
+            let (unwritable, same_as) = (clipped(&asked.unwritable), asked.same_as);
+            let reply = Reply {
+                backups,
+                segments,
+                warnings,
+                unwritable,
+                same_as,
+                is_full: asked.full,
+                is_new: asked.is_new,
+            };
+            let answer = asked.failure.map(refusal).map_or(Ok(reply), Err);
             term.context.crew().answer(asked.question, answer);
             Ok(pb::WorkReceipt {})
         })
@@ -128,11 +141,17 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
             clipped(&address)
         )));
     };
+    let stalled = |told: &pb::TaskAttempt| Some((attempt(*told).0, clipped(asked.stalls.get(&told.task)?)));
+    let stalls = Stalls {
+        attempts: asked.running.iter().filter_map(stalled).take(NOTES_MAX).collect(),
+        stores: asked.stalled_stores.iter().take(NOTES_MAX).map(|name| clipped(name)).collect(),
+    };
     Ok(Report {
         worker: Worker { id, address, version: clipped(&version), newest_level: Level::new(newest_level) },
         running: asked.running.into_iter().map(attempt).collect(),
         answering: asked.answering,
-        has_room: asked.room > 0,
+        stalls,
+        room: asked.room,
         leaving: asked.leaving,
     })
 }
@@ -145,9 +164,18 @@ fn attempt(told: pb::TaskAttempt) -> (Attempt, Progress) {
 }
 
 fn findings(told: pb::TaskOutcome) -> Findings {
-    let pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt } = told;
+    let pb::TaskOutcome { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects } =
+        told;
     let hurt = hurt.iter().take(HURT_MAX).map(|id| clipped(id)).collect();
-    Findings { base: clipped(&base), mismatch, objects, removed_bytes, damaged_objects, hurt }
+    Findings {
+        base: clipped(&base),
+        mismatch,
+        objects,
+        removed_bytes,
+        damaged_objects,
+        hurt,
+        archived_objects,
+    }
 }
 
 /// Never `Unavailable`: callers would take that for a failure of this server.
@@ -195,15 +223,19 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             percent,
         }),
     };
-    let store = work.store().and_then(|name| agenda.store(name).ok()).map(store);
+    let store = state.store_finder()(work).and_then(|name| agenda.store(name).ok()).map(store);
     Some(pb::TaskOrder { task: attempt.task.0, attempt: attempt.number, store, work: Some(told) })
 }
 
 fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQuestion {
     let any = pb::BackupAddress::default();
-    let pin = |backup, user| pb::BackupPin { backup: Some(address(&backup)), user };
+    let pin = |backup, user| pb::BackupPin { backup: Some(address(&backup)), user, optional: false };
+    let mut others = Vec::new();
     let asked = match question {
-        Question::Test => Asked::Test(true),
+        Question::Test(stores) => {
+            others.extend(stores.iter().map(store));
+            Asked::Test(true)
+        }
         Question::ListAll => Asked::List(any),
         Question::ListVolume(cluster, volume) => {
             Asked::List(pb::BackupAddress { cluster, volume_id: volume.get(), ..any })
@@ -211,9 +243,12 @@ fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQue
         Question::Find(id) => Asked::List(pb::BackupAddress { id, ..any }),
         Question::Delete(backup) => Asked::Delete(address(&backup)),
         Question::Pin(backup, user) => Asked::Pin(pin(backup, user)),
+        Question::PinIfWritable(backup, user) => {
+            Asked::Pin(pb::BackupPin { optional: true, ..pin(backup, user) })
+        }
         Question::Unpin(backup, user) => Asked::Unpin(pin(backup, user)),
     };
-    pb::StoreQuestion { id, store: Some(store(&location)), question: Some(asked) }
+    pb::StoreQuestion { id, store: Some(store(&location)), question: Some(asked), others }
 }
 
 fn address(Address { cluster, volume, id, .. }: &Address) -> pb::BackupAddress {
