@@ -18,6 +18,7 @@ pub(crate) struct Place {
     pub(crate) url: String,
     pub(crate) endpoint: Option<String>,
     pub(crate) region: Option<String>,
+    pub(crate) read_only: bool,
 }
 
 /// A backup in its store.
@@ -54,6 +55,7 @@ impl Stores {
             false => Keys::default(),
         };
         let store = Store::open_with(&location, keys, move || present_keys(&table, &name), &self.metrics)?;
+        let store = if place.read_only { store.read_only() } else { store };
 
         if open.len() >= OPEN_MAX {
             open.clear();
@@ -123,7 +125,15 @@ mod tests {
         let stores = Stores::new(table, &mut Registry::default());
         let open = |name: &str| {
             let endpoint = Some("http://127.0.0.1".into());
-            stores.open(&Place { name: name.into(), url: "s3://b".into(), endpoint, region: None }).map(drop)
+            stores
+                .open(&Place {
+                    name: name.into(),
+                    url: "s3://b".into(),
+                    endpoint,
+                    region: None,
+                    read_only: false,
+                })
+                .map(drop)
         };
         assert!(matches!(open("new"), Err(Error::Refused(text)) if text.contains("[keys.new]")));
 
