@@ -177,6 +177,7 @@ impl Cluster {
         }
         let lacks_worker = self.context.crew().is_missing(scene.now);
         condition.warn_of_tasks(scene.state, lacks_worker);
+        condition.warn_of_stalls(scene.state, &self.context.crew(), scene.now);
         condition.warn_of_hosts(
             &View { state: scene.state, reports: &self.context.reports(), now: scene.now },
             scene.now_ms,
