@@ -111,7 +111,18 @@ pub(super) fn for_load(
         (stream, head, name, size) = match way {
             Way::Packed(program) => {
                 let inner = Container::of_name(&name).map(|(_, stem)| stem).unwrap_or_default();
-                (place.given_to(&format!("{program} -dc"), "", ""), unpacked(program, &head), inner, None)
+                // zstd ignores a link otherwise.
+                let force = if program == "zstd" && depth == 0 && path.is_some_and(Path::is_symlink) {
+                    "f"
+                } else {
+                    ""
+                };
+                (
+                    place.given_to(&format!("{program} -dc{force}"), "", ""),
+                    unpacked(program, &head),
+                    inner,
+                    None,
+                )
             }
             Way::Tar => {
                 let Some(disk) = disk_in_tar(&head) else {

@@ -19,7 +19,7 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
     let vhd = "qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on d.raw fixed";
     let ova = "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized d.raw d.vmdk; tar -cf a.ova README d.vmdk";
     let cases = [
-        ("tar -czf 'a: b.tgz' README \"it's a.img\"", "'a: b.tgz'"),
+        ("tar -czf './a: b.tgz' README \"it's a.img\"", "'a: b.tgz'"),
         ("tar -cSf sparse --format pax d.raw", "sparse"),
         (ova, "a.ova"),
         ("qemu-img convert -f raw -O qcow2 d.raw q; gzip q", "q.gz"),
@@ -38,7 +38,7 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
 
     sh.script("echo '<!DOCTYPE html><title>404</title>' > page.img")?;
     sh.refuses("volume load page.img page", 1, "web page")?;
-    let said = sh.script("spline nbd export \"file:$PWD/c4.raw\" --gateway none 2>&1 || true")?;
+    let said = sh.script("spline nbd export \"file:$PWD/c4.raw\" 2>&1 || true")?;
     ensure!(said.contains("looks like a qcow2 image"), "{said}");
     Ok(())
 }
