@@ -46,7 +46,7 @@ async fn a_session_that_begins_or_ends_makes_the_cut_begin_anew() {
     lab.close(new).await;
     cut.await.unwrap().unwrap();
     assert_eq!(lab.list("", true).await, "a@s:3 b@s:3");
-    lab.until_listed(3, &[]).await;
+    lab.until_listed(4, &[3]).await;
     lab.mds.shutdown().await;
 }
 

@@ -47,7 +47,7 @@ fn a_late_write_does_not_change_a_snapshot() {
 }
 
 /// The list of a deletion travels with the next heartbeat. Each round but the first begins right after one, and so has a second to be
-/// ahead of it.
+/// ahead of it. The list of the cut then takes its place. Lists that do arrive late are in the tests of the store.
 #[test]
 fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
     const BYTES: usize = 4096;
