@@ -218,8 +218,8 @@ pub(crate) fn judge(task: &Task) -> anyhow::Result<()> {
     );
     ensure!(
         archived == 0,
-        "backups can not be restored while their objects are archived; remove the lifecycle rule that archives them, and the next \
-         backup of each volume sends that data again: store={} objects={archived}",
+        "backups can not be restored while their objects are archived, and may keep sweeps from freeing space; remove the lifecycle \
+         rule that archives them, and the next backup of each volume sends that data again: store={} objects={archived}",
         task.store
     );
     Ok(())

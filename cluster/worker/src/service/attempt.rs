@@ -171,6 +171,12 @@ impl Attempt {
             if let Some(found) =
                 errors.put_off(store.verify(&family, only, work.percent, &self.progress).await)?
             {
+                if found.unmarked_objects > 0 {
+                    tracing::warn!(
+                        objects = found.unmarked_objects,
+                        "damage can not be marked, so new backups may inherit it; verify again when the store takes writes"
+                    );
+                }
                 sum.objects += found.objects;
                 sum.damaged_objects += found.damaged_objects;
                 sum.archived_objects += found.archived_objects;
