@@ -9,21 +9,24 @@
 //! | `w`, `z` | data and zeros, after all of the above: offset (8), length (8), for `w` the data |
 //! | `e` | the end |
 //!
-//! Versions: 1 is read and written. rbd writes 2 only inside of `rbd export --export-format 2`, which is refused.
+//! Versions: 1 is read and written. 2 is read: a length (8) follows each tag but `e`, so that unknown records can be skipped. No
+//! command of Ceph writes version 2 alone: it occurs only inside of `rbd export --export-format 2`, which is refused as a whole.
 
 use super::piece::{PIECE_BYTES, Piece, length};
 use anyhow::{Context, anyhow, bail, ensure};
 use spline_types::SnapshotName;
 use spline_types::limits::VOLUME_BYTES_MAX;
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
 
 /// How every version begins.
 pub(super) const MAGIC: &[u8] = b"rbd diff v";
 const V1: &[u8; 12] = b"rbd diff v1\n";
+const V2: &[u8; 12] = b"rbd diff v2\n";
 const FROM: u8 = b'f';
 const TO: u8 = b't';
 const SIZE: u8 = b's';
+const PROTECTED: u8 = b'p';
 const WRITE: u8 = b'w';
 const ZERO: u8 = b'z';
 pub(super) const END: u8 = b'e';
@@ -60,6 +63,7 @@ pub(super) fn encode(piece: &Piece) -> Vec<u8> {
 /// Reads a diff. No number in it decides how much memory is taken (`bounded`).
 pub(super) struct Parser<R> {
     input: R,
+    has_lengths: bool,
     size: u64,
     /// The tag that ended the header.
     ahead: Option<u8>,
@@ -71,9 +75,12 @@ pub(super) struct Parser<R> {
 impl<R: Read> Parser<R> {
     /// Reads the header.
     pub(super) fn new(input: R) -> anyhow::Result<(Self, Header)> {
-        let mut parser = Self { input, size: 0, ahead: None, writing: 0..0, position: 0 };
-        let banner = parser.array()?;
-        ensure!(banner == *V1, "not a diff of rbd in version 1: begins=\"{}\"", banner.escape_ascii());
+        let mut parser = Self { input, has_lengths: false, size: 0, ahead: None, writing: 0..0, position: 0 };
+        parser.has_lengths = match &parser.array()? {
+            V1 => false,
+            V2 => true,
+            other => bail!("not a diff of rbd in version 1 or 2: begins=\"{}\"", other.escape_ascii()),
+        };
         let (mut from, mut to, mut size) = (None, None, None);
         parser.ahead = loop {
             match parser.tag()? {
@@ -106,10 +113,10 @@ impl<R: Read> Parser<R> {
                     range if range.is_empty() => {}
                     range => return Ok(Some(Piece::zeros(range))),
                 },
-                END if self.input.by_ref().take(1).read_to_end(&mut Vec::new())? == 0 => return Ok(None),
+                END if self.skip(1)? == 0 => return Ok(None),
                 END => bail!(
                     "more follows the end of the diff, load one diff at a time: position={}",
-                    self.position
+                    self.position - 1
                 ),
                 tag => return Err(self.misplaced(tag)),
             }
@@ -121,8 +128,20 @@ impl<R: Read> Parser<R> {
         Ok(Some(Piece::data(offset, data.into())))
     }
 
+    /// The tag of the next record that matters.
     fn tag(&mut self) -> anyhow::Result<u8> {
-        self.array().map(|[tag]| tag)
+        loop {
+            let [tag] = self.array()?;
+            if !self.has_lengths || tag == END {
+                return Ok(tag);
+            }
+            match (tag, self.number()?) {
+                (FROM | TO | SIZE | WRITE | ZERO, _) => return Ok(tag),
+                // Some releases of rbd announce eight bytes for this one.
+                (PROTECTED, _) => self.skip(1)?,
+                (_, bytes) => self.skip(bytes)?,
+            };
+        }
     }
 
     fn name(&mut self) -> anyhow::Result<SnapshotName> {
@@ -161,6 +180,12 @@ impl<R: Read> Parser<R> {
         })?;
         self.position += bytes.len() as u64;
         Ok(())
+    }
+
+    /// Returns how many bytes there were.
+    fn skip(&mut self, bytes: u64) -> io::Result<u64> {
+        io::copy(&mut self.input.by_ref().take(bytes), &mut io::sink())
+            .inspect(|skipped| self.position += skipped)
     }
 
     fn misplaced(&self, tag: u8) -> anyhow::Error {

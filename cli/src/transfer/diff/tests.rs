@@ -1,4 +1,4 @@
-//! Golden bytes, and input that is no diff.
+//! Golden bytes of both versions, and input that is no diff.
 
 use super::*;
 use proptest::collection::vec;
@@ -7,6 +7,11 @@ use proptest::prelude::*;
 const GOLDEN_1: &[u8] = b"rbd diff v1\nf\x01\0\0\0at\x02\0\0\0bcs\0\0\x40\0\0\0\0\0\
     w\0\x10\0\0\0\0\0\0\x03\0\0\0\0\0\0\0xyz\
     z\0\0\x10\0\0\0\0\0\0\0\x30\0\0\0\0\0e";
+/// With a `p` that announces too much, and an unknown record.
+const GOLDEN_2: &[u8] = b"rbd diff v2\nf\x05\0\0\0\0\0\0\0\x01\0\0\0at\x06\0\0\0\0\0\0\0\x02\0\0\0bc\
+    p\x08\0\0\0\0\0\0\0\x01s\x08\0\0\0\0\0\0\0\0\0\x40\0\0\0\0\0\
+    w\x13\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0\x03\0\0\0\0\0\0\0xyz?\x02\0\0\0\0\0\0\0ee\
+    z\x10\0\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0\0\x30\0\0\0\0\0e";
 
 fn example() -> (Header, Vec<Piece>) {
     let header = Header { from: "a".parse().ok(), to: "bc".parse().ok(), size: 4 << 20 };
@@ -27,9 +32,14 @@ fn written((header, pieces): &(Header, Vec<Piece>)) -> Vec<u8> {
 #[test]
 fn golden_bytes() {
     assert_eq!(written(&example()), GOLDEN_1);
-    assert_eq!(parse(GOLDEN_1).expect("reads"), example());
-    for end in 0..GOLDEN_1.len() {
-        assert!(parse(&GOLDEN_1[..end]).expect_err("too short").to_string().contains("breaks off"), "{end}");
+    for golden in [GOLDEN_1, GOLDEN_2] {
+        assert_eq!(parse(golden).expect("reads"), example());
+        for end in 0..golden.len() {
+            assert!(
+                parse(&golden[..end]).expect_err("too short").to_string().contains("breaks off"),
+                "{end}"
+            );
+        }
     }
 }
 
@@ -46,7 +56,7 @@ fn long_records_come_in_pieces_and_empty_ones_not_at_all() {
 fn each_mistake_is_named() {
     let (header, body) = (&example().0.encode()[..], &GOLDEN_1[..GOLDEN_1.len() - 1]);
     let cases: [(&[&[u8]], &str); 11] = [
-        (&[b"rbd diff v2\n"], "in version 1:"),
+        (&[b"rbd diff v3\n"], "version 1 or 2"),
         (&[V1, b"e"], "no size"),
         (&[V1, b"s", &[255; 8], b"e"], "too large"),
         (&[V1, b"f", &[255; 4]], "too long"),
@@ -69,9 +79,10 @@ proptest! {
 
     #[test]
     fn damaged_input_is_refused_or_stays_in_its_image(
+        golden in prop::sample::select(&[GOLDEN_1, GOLDEN_2][..]),
         edits in vec((any::<prop::sample::Index>(), 0..3usize, vec(any::<u8>(), 0..3)), 1..4),
     ) {
-        let mut bytes = GOLDEN_1.to_vec();
+        let mut bytes = golden.to_vec();
         for (at, removed, added) in edits {
             let at = at.index(bytes.len());
             bytes.splice(at..bytes.len().min(at + removed), added);

@@ -162,6 +162,16 @@ mod system {
          rbd export --export-format 2 old all",
     )?;
         sh.refuses("volume load all vm2", 1, "export-diff")?;
-        [("vm1@a", "a"), ("vm1@b", "b")].iter().try_for_each(|(name, file)| compare(&sh, name, file))
+        // rbd writes version 2 only inside such a file: a diff for each snapshot, and one for the rest.
+        let all = std::fs::read(sh.0.dir().join("all"))?;
+        let starts: Vec<_> =
+            (0..all.len()).filter(|at| all[*at..].starts_with(b"rbd diff v2\n")).chain([all.len()]).collect();
+        for diff in starts.windows(2) {
+            std::fs::write(sh.0.dir().join("diff"), &all[diff[0]..diff[1]])?;
+            sh.json("volume load diff vm2")?;
+        }
+        [("vm1@a", "a"), ("vm1@b", "b"), ("vm2@a", "a"), ("vm2", "b")]
+            .iter()
+            .try_for_each(|(name, file)| compare(&sh, name, file))
     }
 }
