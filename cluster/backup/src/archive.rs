@@ -5,31 +5,44 @@ use crate::key::{Key, Object};
 use crate::shelf::Shelf;
 use crate::store::{Item, each};
 use crate::{BackupId, Error, Result};
+use rand::seq::SliceRandom;
+use spline_types::limits::EIGHTH_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The archived objects in the listing of a family. Servers name their classes freely, so the oldest object of an unknown class is read.
+/// Objects that are read of each backup's own data in a class that may be an archive.
+const SAMPLES: usize = 3;
+
+/// The archived objects in the listing of a family.
+///
+/// Servers name their classes freely, and one class may have tiers. Then only a read tells, and counts for the data of the same age: that
+/// of one attempt. The samples are random, because a read keeps an object out of the archive.
 pub(crate) async fn objects(shelf: &Shelf, items: &[Item]) -> Result<BTreeSet<Object>> {
-    let mut classes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut archived = BTreeSet::new();
+    let mut doubtful: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for item in items {
-        if let Some(class) = &item.class
-            && let Some(Key::Object(object)) = Key::parse(&item.name)
-        {
-            classes.entry(class).or_default().push((item, object));
+        let Some(Key::Object(object)) = Key::parse(&item.name) else { continue };
+        match (item.is_archived(), object) {
+            (Some(true), _) => archived.extend([object]),
+            (None, Object::Data(writer, ..)) => {
+                doubtful.entry((&item.class, writer)).or_default().push(object)
+            }
+            // Callers read the lists and manifests that they need.
+            _ => {}
         }
     }
 
-    let mut archived = BTreeSet::new();
-    for members in classes.into_values() {
-        let Some(&(oldest, key)) = members.iter().min_by_key(|(item, _)| item.written) else { continue };
-        let is_archive = oldest.is_archived()
-            || match shelf.store.get(&shelf.path(key)).await {
-                Err(Error::Archived(_)) => true,
-                other => other.map(|_| false)?,
-            };
-        if is_archive {
-            archived.extend(members.into_iter().map(|(_, object)| object));
+    let found = each(doubtful.into_values().collect(), |mut group| async move {
+        group.shuffle(&mut rand::rng());
+        for sample in group.iter().take(SAMPLES) {
+            let key = shelf.path(sample);
+            match shelf.store.in_turn(EIGHTH_BYTES as usize, shelf.store.get(&key)).await {
+                Err(Error::Archived(_)) => return Ok(group),
+                other => drop(other?),
+            }
         }
-    }
+        Ok(Vec::new())
+    });
+    archived.extend(found.await?.into_iter().flatten());
     Ok(archived)
 }
 

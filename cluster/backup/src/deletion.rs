@@ -3,12 +3,8 @@
 use crate::inventory::Inventory;
 use crate::key::Key;
 use crate::shelf::Shelf;
-use crate::store::{PARALLEL, each};
 use crate::sweep::Sweep;
 use crate::{BackupId, BackupRef, Error, Result, Store};
-
-/// Objects that are removed between two tries to write the mark.
-const BATCH: usize = 4 * PARALLEL;
 
 /// What a deletion met.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +43,17 @@ async fn delete_unmarked(shelf: Shelf, id: BackupId) -> Result<()> {
 
     let manifests = survey.manifests.get(&id).into_iter().flatten().copied().collect();
     let named = Inventory::take(shelf, manifests).await?;
+    // Without manifest and mark, nothing would tell a later sweep what to free. A backup that hinders sweeps itself must go all the same.
+    if named.unreadable.is_empty()
+        && named.archived.is_empty()
+        && Sweep::plan(shelf, &[], None).await?.swept.is_blocked
+    {
+        return Err(Error::Full(format!(
+            "the store is full, and nothing can be freed while another backup of this volume is archived; delete that one first: \
+             store={} backup={id}",
+            shelf.store.name
+        )));
+    }
     if let Err(error) = remove_manifests(shelf, id, &named).await {
         // Whoever has written a pin meanwhile has found room.
         return if shelf.try_mark(Key::Deleted(id)).await? { Ok(()) } else { Err(error) };
@@ -60,8 +67,8 @@ async fn delete_unmarked(shelf: Shelf, id: BackupId) -> Result<()> {
     }
 
     let sweep = Sweep::plan(shelf, &[], Some((id, &named))).await?;
-    for batch in sweep.batches(BATCH) {
-        each(batch, |item| async move { shelf.store.remove(&shelf.path(&item.name)).await }).await?;
+    for batch in sweep.batches() {
+        sweep.remove(shelf, batch).await?;
         is_marked = is_marked || shelf.try_mark(Key::Deleted(id)).await?;
     }
     match is_marked || !named.manifests.is_empty() {

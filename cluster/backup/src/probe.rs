@@ -4,6 +4,7 @@ use crate::key::ROOT;
 use crate::{Error, Result, Store};
 use bytes::Bytes;
 use spline_types::limits::EIGHTH_BYTES;
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 /// The lengths of the objects that are written. A store that keeps listings in a cache fails from the second on. The last is as long as
@@ -74,15 +75,22 @@ impl Store {
     }
 
     /// Whether both are one place: one shows what is written to the other. A copy of a store is another place, although nothing in it
-    /// differs. So are two of which neither takes a write.
+    /// differs. But two that are full can only be compared by their listings, and one that is read-only does no harm.
     pub async fn same_as(&self, other: &Self) -> Result<bool> {
-        match self.write_and_list(other).await {
-            Err(Error::ReadOnly(_) | Error::Full(_)) => match other.write_and_list(self).await {
-                Err(Error::ReadOnly(_) | Error::Full(_)) => Ok(false),
-                seen => Ok(seen?.is_some()),
-            },
-            seen => Ok(seen?.is_some()),
+        let refusal = match self.write_and_list(other).await {
+            Err(refusal @ (Error::ReadOnly(_) | Error::Full(_))) => refusal,
+            seen => return Ok(seen?.is_some()),
+        };
+        match (refusal, other.write_and_list(self).await) {
+            (Error::Full(_), Err(Error::Full(_))) => Ok(self.listing().await? == other.listing().await?),
+            (_, Err(Error::ReadOnly(_) | Error::Full(_))) => Ok(false),
+            (_, seen) => Ok(seen?.is_some()),
         }
+    }
+
+    async fn listing(&self) -> Result<BTreeSet<(String, SystemTime)>> {
+        let items = self.items(&format!("{ROOT}/")).await?;
+        Ok(items.into_iter().map(|item| (item.name, item.written)).collect())
     }
 
     /// The time by the clock that dates the store's objects; `None` if it takes no write.

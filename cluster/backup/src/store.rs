@@ -51,9 +51,13 @@ pub(crate) struct Item {
 }
 
 impl Item {
-    /// Whether the class is known as an archive. Servers may have others; only a read tells those.
-    pub(crate) fn is_archived(&self) -> bool {
-        matches!(self.class.as_deref(), Some("GLACIER" | "DEEP_ARCHIVE"))
+    /// Whether its class is an archive; `None` if only a read tells.
+    pub(crate) fn is_archived(&self) -> Option<bool> {
+        match self.class.as_deref() {
+            Some("GLACIER" | "DEEP_ARCHIVE") => Some(true),
+            None | Some("STANDARD_IA" | "ONEZONE_IA" | "GLACIER_IR" | "REDUCED_REDUNDANCY") => Some(false),
+            Some(_) => None,
+        }
     }
 }
 

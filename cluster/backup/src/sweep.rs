@@ -6,8 +6,8 @@ use crate::archive;
 use crate::error::is_damaged;
 use crate::inventory::{Damage, Inventory, mark_damage};
 use crate::key::{Key, Object, Writer};
-use crate::shelf::Shelf;
-use crate::store::{Item, each};
+use crate::shelf::{Medium, Shelf};
+use crate::store::{Item, PARALLEL, each};
 use crate::survey::Survey;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,8 @@ use std::time::{Duration, SystemTime};
 pub(crate) const GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// A sweep lists a family so often at most. Backups that begin or end beside it make listings differ too, but not each time.
 const VIEWS_MAX: usize = 4;
+/// Objects that are removed between two looks at the disk, or two tries to write a mark.
+const BATCH: usize = 4 * PARALLEL;
 
 /// What a sweep did.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -43,12 +45,11 @@ impl Store {
         let sweep = Sweep::plan(shelf, running, None).await?;
 
         progress.add_total(sweep.swept.removed_bytes);
-        for batch in sweep.batches(usize::MAX) {
-            each(batch, |item| async move {
-                self.remove(&shelf.path(&item.name)).await.map(|()| progress.add_done(item.length))
-            })
-            .await?;
+        for batch in sweep.batches() {
+            sweep.remove(shelf, batch).await?;
+            progress.add_done(batch.iter().map(|item| item.length).sum());
         }
+        shelf.check_medium(sweep.medium).await?;
         shelf.try_marks(sweep.unwritten).await?;
         Ok(sweep.swept)
     }
@@ -60,7 +61,8 @@ pub(crate) struct Sweep {
     rest: Vec<Item>,
     /// Marks for which the store had no room.
     unwritten: Vec<Key>,
-    swept: Swept,
+    medium: Medium,
+    pub(crate) swept: Swept,
 }
 
 impl Sweep {
@@ -121,14 +123,20 @@ impl Sweep {
             archived_objects,
             is_blocked,
         };
-        shelf.check_medium(medium).await?;
         let (manifests, rest) = rubbish.into_iter().partition(|item| item.name.starts_with("b/"));
-        Ok(Self { manifests, rest, unwritten, swept })
+        Ok(Self { manifests, rest, unwritten, medium, swept })
     }
 
     /// What to remove, one batch after the other. Manifests come first, so that a pin that comes too late does not make half a backup count.
-    pub(crate) fn batches(&self, most: usize) -> Vec<Vec<Item>> {
-        self.manifests.chunks(most).chain(self.rest.chunks(most)).map(<[Item]>::to_vec).collect()
+    pub(crate) fn batches(&self) -> Vec<&[Item]> {
+        self.manifests.chunks(BATCH).chain(self.rest.chunks(BATCH)).collect()
+    }
+
+    /// Fails if the disk was swapped, because a copy of it may still need these objects.
+    pub(crate) async fn remove(&self, shelf: &Shelf, batch: &[Item]) -> Result<()> {
+        shelf.check_medium(self.medium).await?;
+        let keys = batch.iter().map(|item| shelf.path(&item.name)).collect();
+        each(keys, |key: String| async move { shelf.store.remove(&key).await }).await.map(drop)
     }
 }
 

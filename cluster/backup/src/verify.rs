@@ -1,5 +1,6 @@
 //! Reads backups and compares their hashes.
 
+use crate::archive;
 use crate::inventory::{Inventory, mark_damage};
 use crate::key::{Key, Object};
 use crate::shelf::Shelf;
@@ -29,7 +30,7 @@ pub struct Verified {
 
 impl Store {
     /// Verifies the backups of a volume, or `only` one: all manifests and lists, a random `percent` of the data, and whatever is marked as
-    /// damaged. It marks what is damaged, so that the next backup uploads it anew, and unmarks what is intact again.
+    /// damaged. It marks what is damaged or archived, so that the next backup uploads it anew, and unmarks what is intact again.
     ///
     /// # Errors
     /// [`Error::NotFound`] if `only` names no backup that counts. Damage is no error.
@@ -90,6 +91,9 @@ impl Store {
             Ok(_) | Err(Error::ReadOnly(_)) => (),
             Err(error) => return Err(error),
         }
+
+        let needy = archive::backups(shelf, survey.counted(), &archived).await?;
+        shelf.try_marks(needy.into_iter().map(Key::Archived).collect()).await?;
 
         let damage = mark_damage(shelf, bad, Survey::counted).await?;
         if !damage.objects.is_empty() {

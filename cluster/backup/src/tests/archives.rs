@@ -68,3 +68,31 @@ async fn archived_lists_and_manifests_stop_only_removals() {
         assert_eq!(sweep(&store).await.unwrap().removed_objects, 6);
     }
 }
+
+#[tokio::test]
+async fn a_class_with_tiers_is_judged_backup_by_backup() {
+    let (world, mut volume) = (World::default(), Volume::new(1 << 30));
+    let store = world.store();
+    volume.cut(&[(0, 1), (1, 2), (2, 3)]).save(&store).await;
+    let cold = world.keys("d/")[1..].to_vec();
+    volume.cut(&[(3, 4)]).save(&store).await;
+    archive(&world, &world.keys(""), "INTELLIGENT_TIERING");
+    let warm = world.keys("").into_iter().filter(|key| !cold.contains(key)).collect();
+    world.state().warm = warm;
+
+    assert_eq!(sweep(&store).await.unwrap().archived_objects, 3);
+    volume.cut(&[]).save(&store).await;
+    assert_eq!(notes(&store).await, [(true, 0), (true, 0), (false, 0)]);
+}
+
+#[tokio::test]
+async fn the_backup_after_a_verification_sends_archived_data_again() {
+    let (world, mut volume) = (World::default(), Volume::new(1 << 30));
+    let store = world.store();
+    volume.cut(&[(0, 1)]).save(&store).await;
+    archive(&world, &world.keys("d/"), "GLACIER");
+
+    assert_eq!(verify(&store, 100).await.archived_objects, 1);
+    volume.cut(&[]).save(&store).await;
+    assert_eq!(notes(&store).await, [(true, 0), (false, 0)]);
+}

@@ -104,3 +104,32 @@ async fn nothing_is_swept_while_a_pinned_backup_lacks_its_manifest() {
 
     assert!(matches!(sweep(&store).await, Err(Error::Unavailable(text)) if text.contains("-clone")));
 }
+
+#[tokio::test]
+async fn a_backup_keeps_its_manifest_while_its_space_could_not_be_freed() {
+    let (world, [_, second, third]) = three_backups().await;
+    let store = world.store();
+    let list = world.keys(&format!("s/{}", third.id())).remove(0);
+    world.state().classes.insert(list, "GLACIER");
+    world.state().quota = Some(0);
+
+    assert!(
+        matches!(store.delete(&second.backup()).await, Err(Error::Full(text)) if text.contains("archived"))
+    );
+    assert_eq!(world.keys("b/").len(), 3);
+    store.delete(&third.backup()).await.unwrap();
+    store.delete(&second.backup()).await.unwrap();
+    assert_eq!(world.keys(&format!("d/{}", second.id())), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_full_place_is_recognised_under_another_name() {
+    let ((world, _), other) = (three_backups().await, World::default());
+    Volume::new(1 << 30).cut(&[(0, 1)]).save(&other.store()).await;
+    for world in [&world, &other] {
+        world.state().quota = Some(0);
+    }
+
+    assert!(world.store().same_as(&world.store()).await.unwrap());
+    assert!(!world.store().same_as(&other.store()).await.unwrap());
+}

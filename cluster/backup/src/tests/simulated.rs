@@ -40,8 +40,9 @@ pub(super) struct State {
     /// Nor one whose key contains this.
     pub(super) no_room_for: Option<&'static str>,
     pub(super) is_read_only: bool,
-    /// Objects in other storage classes. Only those in `GLACIER_IR` can be read.
+    /// Objects in other storage classes. Only those in `GLACIER_IR` can be read, and the `warm` ones.
     pub(super) classes: BTreeMap<String, &'static str>,
+    pub(super) warm: Vec<String>,
     /// How late the store's clock is.
     pub(super) clock_lag: Duration,
 }
@@ -239,7 +240,8 @@ impl Backend for Client {
     }
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
-        if self.world.state().classes.get(key).is_some_and(|class| *class != "GLACIER_IR") {
+        let is_warm = self.world.state().warm.iter().any(|warm| warm == key);
+        if !is_warm && self.world.state().classes.get(key).is_some_and(|class| *class != "GLACIER_IR") {
             return Box::pin(async { Err(Error::Archived("archived".into())) });
         }
         self.request(move |state| {

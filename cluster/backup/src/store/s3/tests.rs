@@ -106,7 +106,14 @@ async fn a_listing_follows_its_token_and_shows_classes() {
     let items = mock.store().items("f/").await.unwrap();
     let seen: Vec<_> =
         items.iter().map(|item| (&*item.name, item.class.as_deref(), item.is_archived())).collect();
-    assert_eq!(seen, [("1", None, false), ("2", Some("GLACIER"), true), ("3", Some("GLACIER_IR"), false)]);
+    assert_eq!(
+        seen,
+        [
+            ("1", None, Some(false)),
+            ("2", Some("GLACIER"), Some(true)),
+            ("3", Some("GLACIER_IR"), Some(false))
+        ]
+    );
     assert_eq!(mock.store().folders("f/").await.unwrap(), ["g"]);
 }
 
