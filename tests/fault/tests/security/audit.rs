@@ -28,7 +28,7 @@ fn open_by_force(cluster: &Cluster) -> Result<()> {
         volume: volume.into(),
         gateway: gateway.into(),
         force,
-        newest_level: 3,
+        newest_level: spline_types::Level::newest().get(),
         ..Default::default()
     };
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
