@@ -326,6 +326,12 @@ fn random_steps_keep_the_invariants() {
         .and_then(|()| stage.finish().context("in the end"))
         .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
     let Stage { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } = stage;
+    if done.len() >= 3 * Step::ALL.len() {
+        assert!(
+            restores > 0 && rotten_blocks > 0,
+            "steps had no effect: restores={restores} rotten_blocks={rotten_blocks}"
+        );
+    }
     // Not with a macro, because the test harness would hide the output of a successful test.
     let _ = writeln!(
         std::io::stderr(),
