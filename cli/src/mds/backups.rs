@@ -30,6 +30,8 @@ pub(crate) struct Restored {
     pub(crate) existed: bool,
     /// The store took no pin.
     pub(crate) unpinned: bool,
+    /// The backup needs archived objects.
+    pub(crate) archived: bool,
 }
 
 impl MdsClient {
@@ -123,6 +125,7 @@ impl MdsClient {
             task: reply.task.map(|task| task.id),
             existed: reply.existed,
             unpinned: reply.unpinned,
+            archived: reply.archived,
         })
     }
 

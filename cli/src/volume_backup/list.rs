@@ -23,7 +23,7 @@ pub struct Wanted {
     // An empty one, from a script's variable, would match all.
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     cluster: Option<String>,
-    /// Only the newest one for each volume's name that is neither deleted nor known to be damaged
+    /// Only the newest one for each volume's name that is neither deleted nor known to be damaged or archived
     #[arg(long)]
     latest: bool,
 }
@@ -32,8 +32,9 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
     let (mut found, failures) = client.backups(wanted.store, wanted.volume).await?;
     found.retain(|it| wanted.cluster.as_ref().is_none_or(|start| it.cluster.starts_with(start)));
     if wanted.latest {
-        for it in found.iter().filter(|it| !it.deleted && is_damaged(it)) {
-            output.warn(&format!("a damaged backup is left out: backup={} volume={}", it.id, it.volume));
+        for it in found.iter().filter(|it| !it.deleted && !is_sound(it)) {
+            let which = if is_damaged(it) { "a damaged" } else { "an archived" };
+            output.warn(&format!("{which} backup is left out: backup={} volume={}", it.id, it.volume));
         }
         found = latest(found);
         for it in take_namesakes(&mut found) {
@@ -48,13 +49,17 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
     Ok(())
 }
 
-pub(super) fn is_damaged(backup: &VolumeBackup) -> bool {
+pub(super) fn is_sound(backup: &VolumeBackup) -> bool {
+    !is_damaged(backup) && !backup.archived
+}
+
+fn is_damaged(backup: &VolumeBackup) -> bool {
     backup.unreadable || backup.damaged_objects > 0
 }
 
 /// Goes by id and era, because volumes are renamed and clocks jump.
 fn latest(mut all: Vec<VolumeBackup>) -> Vec<VolumeBackup> {
-    all.retain(|it| !it.deleted && !is_damaged(it));
+    all.retain(|it| !it.deleted && is_sound(it));
     all.sort_by_key(|it| it.era);
     let mut newest = BTreeMap::new();
     newest.extend(all.into_iter().map(|it| ((it.cluster.clone(), it.volume_id), it)));
@@ -126,8 +131,16 @@ mod tests {
         };
         let damaged = VolumeBackup { damaged_objects: 1, ..of("a", 1, 8) };
         let deleted = VolumeBackup { deleted: true, ..of("a", 1, 9) };
-        let found =
-            latest(vec![of("a", 1, 7), of("a", 1, 6), damaged, deleted, of("a", 2, 1), of("b", 1, 2)]);
+        let archived = VolumeBackup { archived: true, ..of("a", 1, 10) };
+        let found = latest(vec![
+            of("a", 1, 7),
+            of("a", 1, 6),
+            damaged,
+            deleted,
+            archived,
+            of("a", 2, 1),
+            of("b", 1, 2),
+        ]);
         assert_eq!(found.iter().map(|it| it.era).collect::<Vec<_>>(), [7, 1, 2]);
     }
 }

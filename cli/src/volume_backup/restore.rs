@@ -1,7 +1,7 @@
 //! `spline backup restore`
 
 use super::backup_id;
-use super::list::is_damaged;
+use super::list::is_sound;
 use crate::args::value;
 use crate::mds::{MdsClient, backups::VolumeBackup};
 use crate::output::{Output, WrongUsage, ago, unix_ms};
@@ -66,6 +66,11 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
 
     let Wanted { store, volume: name, size, lazy, wait, progress, .. } = &wanted;
     let mut restored = client.restore_backup(id, store.clone(), name, *lazy, *size).await?;
+    if restored.archived {
+        output.warn(&format!(
+            "backup {id} needs archived objects; {name} can not be read in full until the store has made them readable again"
+        ));
+    }
     if restored.unpinned {
         output.warn(&format!(
             "the store is read-only or full, and took no pin: let no other cluster delete backup {id} until {name} is flattened"
@@ -91,7 +96,7 @@ pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> a
 /// Names the command that restores the newest sound one of a volume's `backups`, which are sorted by age.
 fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms: u64) -> String {
     let name = source.as_str().split_once('@').map(|(_, name)| name);
-    let fits = |it: &&VolumeBackup| !it.deleted && !is_damaged(it) && name.is_none_or(|name| name == it.name);
+    let fits = |it: &&VolumeBackup| !it.deleted && is_sound(it) && name.is_none_or(|name| name == it.name);
     let Some(newest) = backups.iter().rfind(fits) else {
         return format!(
             "{source} is not the id of a backup, which has 16 hex digits, and has no sound backup; see `spline backup ls`"

@@ -116,10 +116,16 @@ impl pb::backups_server::Backups for Service {
             if asked.unused {
                 term.tasks.require_unused(&asked.id, &name).await?;
             }
-            let Restored { existed, unpinned, task } =
+            let Restored { existed, unpinned, archived, task } =
                 term.tasks.restore(&asked.store, &asked.id, &name, size, asked.lazy).await?;
             let volume = Some(super::volumes::volume(&term.volumes.get(&name).await?));
-            Ok(pb::RestoreBackupReply { volume, task: shown_if_any(&term, task).await?, existed, unpinned })
+            Ok(pb::RestoreBackupReply {
+                volume,
+                task: shown_if_any(&term, task).await?,
+                existed,
+                unpinned,
+                archived,
+            })
         })
         .await
     }

@@ -111,6 +111,13 @@ pub struct Listed {
     pub(crate) archived: bool,
 }
 
+impl Listed {
+    /// Whether all of it can be read at once, as far as is known.
+    pub(crate) const fn is_sound(&self) -> bool {
+        self.damaged_objects == 0 && !self.archived
+    }
+}
+
 impl Tasks {
     pub(super) async fn ask_at(&self, store: Location, question: Question) -> Result<Reply, Refusal> {
         let (name, began) = (store.name.clone(), Instant::now());
@@ -232,12 +239,14 @@ impl Tasks {
 
     /// A copy of a backup that is not deleted; a sound one, if there is any.
     pub(super) async fn existing(&self, store: &str, id: &str) -> Result<Listed, Refusal> {
-        let copies = self.find(store, id, |copy| !copy.deleted && copy.damaged_objects == 0).await?;
-        copies.into_iter().find(|backup| !backup.deleted).ok_or_else(|| {
-            Refusal::not_found(format!(
-                "no such backup, see `spline backup ls` and `spline backup store ls`: backup={id}"
-            ))
-        })
+        let copies = self.find(store, id, |copy| !copy.deleted && copy.is_sound()).await?;
+        copies.into_iter().filter(|copy| !copy.deleted).min_by_key(|copy| copy.damaged_objects).ok_or_else(
+            || {
+                Refusal::not_found(format!(
+                    "no such backup, see `spline backup ls` and `spline backup store ls`: backup={id}"
+                ))
+            },
+        )
     }
 
     async fn stores_meant(&self, store: &str) -> Result<Vec<String>, Refusal> {

@@ -17,6 +17,8 @@ pub struct Restored {
     pub existed: bool,
     /// The store took no pin.
     pub unpinned: bool,
+    /// The backup needs archived objects. They may have been made readable for a while.
+    pub archived: bool,
     /// The task that flattens it.
     pub task: Option<RowId>,
 }
@@ -36,7 +38,8 @@ impl Tasks {
     ) -> Result<Restored, Refusal> {
         check_name(name)?;
         self.may_change("a restore").await?;
-        let (mut existed, mut unpinned) = (self.is_restored(id, name, size).await?, false);
+        let mut existed = self.is_restored(id, name, size).await?;
+        let (mut unpinned, mut archived) = (false, false);
         if !existed {
             self.context.ledger.peek(check_count)?;
             let backup = self.existing(store, id).await?;
@@ -48,7 +51,7 @@ impl Tasks {
             }
             match self.pin_and_clone(&backup, new_clone(&backup, name, size)?, lazy).await {
                 Ok(has_no_pin) => {
-                    unpinned = has_no_pin;
+                    (unpinned, archived) = (has_no_pin, backup.archived);
                     tracing::info!(%name, backup = id, lazy, unpinned, "volume restored");
                 }
                 Err(refusal)
@@ -59,7 +62,12 @@ impl Tasks {
                 Err(refusal) => return Err(refusal),
             }
         }
-        Ok(Restored { existed, unpinned, task: if lazy { None } else { self.flatten(name).await? } })
+        Ok(Restored {
+            existed,
+            unpinned,
+            archived,
+            task: if lazy { None } else { self.flatten(name).await? },
+        })
     }
 
     /// Refuses if an earlier restore has made this volume, and it may have other content by now.

@@ -88,11 +88,11 @@ impl Tasks {
                 "the store is empty; that is right for a new disk, but if you expect backups in it, check what is mounted".to_owned(),
             );
         }
-        Ok(Added {
-            existed: before.is_some(),
-            read_only: store.read_only || !unwritable.is_empty(),
-            warnings,
-        })
+        let read_only = store.read_only || !unwritable.is_empty();
+        if !read_only && before.is_some_and(|before| before.read_only) {
+            warnings.push("damage was not marked while the store was read-only; run `spline backup verify` before the next backup".to_owned());
+        }
+        Ok(Added { existed: before.is_some(), read_only, warnings })
     }
 
     /// Until then, workers may run that do not know `what`.

@@ -437,3 +437,17 @@ async fn a_backup_that_was_restored_from_a_read_only_store_is_pinned_before_it_i
     let mut backups = lab.backups();
     tokio::join!(backups.delete(delete), store).0.unwrap();
 }
+
+#[tokio::test]
+async fn an_archived_backup_is_made_anew_and_restored_only_if_no_copy_is_sound() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let archived = pb::VolumeBackup { name: "n".into(), archived: true, ..lab.own_backup(1).await };
+    let found = || listing(std::slice::from_ref(&archived));
+    assert!(!lab.answering(lab.back_up("n"), [found()]).await.existed);
+    assert!(lab.answering(lab.restore("r", true), [found(), found()]).await.unwrap().archived);
+
+    lab.answering(lab.backups().add_store(store("t", "/t")), [listing(&[])]).await.unwrap();
+    let answers = [found(), listing(&[backup(1)]), found()];
+    assert!(!lab.answering(lab.restore("q", true), answers).await.unwrap().archived);
+}

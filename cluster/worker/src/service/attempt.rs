@@ -3,6 +3,7 @@
 use super::stall::{Stall, Waiting};
 use super::translate::{self, Failed};
 use crate::Shared;
+use crate::stores::Place;
 use crate::tasks::{self, Filled};
 use spline_backup::{Error, Job, Progress, Store};
 use spline_client::Waits;
@@ -96,7 +97,7 @@ impl Attempt {
         };
         tokio::select! {
             biased;
-            ended = waits.watch(self.work(shared, work, &place.name, store.clone())) => ended,
+            ended = waits.watch(self.work(shared, work, &place, store.clone())) => ended,
             reason = self.stall.watch(look) => {
                 self.ended(shared, "stalled");
                 Err(Failed::new(reason, true))
@@ -108,10 +109,10 @@ impl Attempt {
         &self,
         shared: &Shared,
         work: Work,
-        name: &str,
+        place: &Place,
         store: Result<Store, Error>,
     ) -> Result<pb::TaskOutcome, Failed> {
-        let failed = |error| Failed::at(name, error);
+        let failed = |error| Failed::at(&place.name, error);
         let store = store.map_err(failed);
         match work {
             Work::Flatten(work) => {
@@ -120,9 +121,9 @@ impl Attempt {
                 tasks::flatten(shared, &clone, &self.filled).await?;
                 Ok(pb::TaskOutcome::default())
             }
-            Work::Backup(work) => self.back_up(shared, name, &store?, work).await,
+            Work::Backup(work) => self.back_up(shared, &place.name, &store?, work).await,
             Work::Sweep(work) => self.sweep(&store?, work).await.map_err(failed),
-            Work::Verify(work) => self.verify(&store?, work).await.map_err(failed),
+            Work::Verify(work) => self.verify(&store?, place.read_only, work).await.map_err(failed),
         }
     }
 
@@ -164,19 +165,20 @@ impl Attempt {
         errors.first.map_or(Ok(sum), Err)
     }
 
-    async fn verify(&self, store: &Store, work: pb::VerifyWork) -> Result<pb::TaskOutcome, Error> {
+    async fn verify(
+        &self,
+        store: &Store,
+        read_only: bool,
+        work: pb::VerifyWork,
+    ) -> Result<pb::TaskOutcome, Error> {
         let (families, only) = translate::matches(store, work.filter).await?;
         let (mut sum, mut errors) = (pb::TaskOutcome::default(), Errors::default());
+        let mut unmarked = 0;
         for family in families {
             if let Some(found) =
                 errors.put_off(store.verify(&family, only, work.percent, &self.progress).await)?
             {
-                if found.unmarked_objects > 0 {
-                    tracing::warn!(
-                        objects = found.unmarked_objects,
-                        "damage can not be marked, so new backups may inherit it; verify again when the store takes writes"
-                    );
-                }
+                unmarked += found.unmarked_objects;
                 sum.objects += found.objects;
                 sum.damaged_objects += found.damaged_objects;
                 sum.archived_objects += found.archived_objects;
@@ -184,8 +186,22 @@ impl Attempt {
                 sum.hurt.truncate(HURT_MAX);
             }
         }
+        require_marks(&sum, unmarked, read_only)?;
         errors.first.map_or(Ok(sum), Err)
     }
+}
+
+/// Sweeps and backups know only damage that is marked. So the task fails, and its warning stays until the next verification.
+fn require_marks(found: &pb::TaskOutcome, unmarked: u64, read_only: bool) -> Result<(), Error> {
+    if unmarked == 0 || read_only {
+        return Ok(());
+    }
+    Err(Error::Damaged(format!(
+        "backups are damaged, and that can not be marked, so new backups may inherit it; verify again when the store takes writes: \
+         objects={} backups={}",
+        found.damaged_objects,
+        found.hurt.join(",")
+    )))
 }
 
 /// Trouble with the backups of one volume must not keep those of the others from being swept or verified.
@@ -210,5 +226,19 @@ impl Errors {
             }
             result => result.map(Some),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_that_new_backups_would_inherit_fails_a_verification() {
+        let found = pb::TaskOutcome { damaged_objects: 1, hurt: vec!["b1".into()], ..Default::default() };
+        assert_eq!([require_marks(&found, 0, false), require_marks(&found, 1, true)], [Ok(()), Ok(())]);
+
+        let Failed(failure) = Failed::at("nas", require_marks(&found, 1, false).expect_err("unmarked"));
+        assert!(!failure.transient && failure.message.ends_with("objects=1 backups=b1"), "{failure:?}");
     }
 }
