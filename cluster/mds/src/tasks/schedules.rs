@@ -176,11 +176,11 @@ fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
     })
 }
 
-/// A damaged backup expires like any other, but takes the place of no sound one.
+/// A damaged or archived backup expires like any other, but takes the place of no sound one.
 fn expired<'a>(rule: &Rule, backups: &'a [Listed], from: Era) -> Vec<&'a Address> {
     let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
     let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));
-    let sound = rule.expired(scheduled().filter(|(_, backup)| backup.damaged_objects == 0).collect());
-    let damaged = rule.expired(scheduled().collect()).into_iter().filter(|backup| backup.damaged_objects > 0);
+    let sound = rule.expired(scheduled().filter(|(_, backup)| backup.is_sound()).collect());
+    let damaged = rule.expired(scheduled().collect()).into_iter().filter(|backup| !backup.is_sound());
     damaged.chain(sound).map(|backup| &backup.address).collect()
 }
