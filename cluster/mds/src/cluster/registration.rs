@@ -100,15 +100,24 @@ fn zone_of_host<'a>(state: &'a MetaState, host: Option<&'a str>, address: &str) 
         None => server.address_host() == Some(host_of(address)),
     };
     let disks = state.chunkservers().filter(is_there);
-    let first = disks.min_by_key(|server| (server.gone, server.zone == DEFAULT_ZONE, server.id));
+    let first = disks.min_by_key(|server| {
+        (server.gone, server.zone == DEFAULT_ZONE, Some(server.zone.as_str()) == host, server.id)
+    });
     first.map(|server| server.zone.as_str()).or(host)
 }
 
 /// The zone of a known chunkserver that has none configured. A restore may have lost the one that it had from its host, and then hosts
-/// must not merge into one zone.
+/// must not merge into one zone. The host's name holds only until another disk of the host has a real zone, so that it does not matter
+/// which of them reports first.
 pub(super) fn kept_zone(state: &MetaState, known: &Chunkserver) -> String {
     let is_lost = known.zone == DEFAULT_ZONE && state.history() > 0;
-    state.host_name(known.id).filter(|_| is_lost).unwrap_or(&known.zone).to_owned()
+    let host = state.host_name(known.id);
+    if !is_lost && host != Some(known.zone.as_str()) {
+        return known.zone.clone();
+    }
+
+    let inherited = zone_of_host(state, host, known.address.as_deref().unwrap_or_default());
+    inherited.filter(|zone| *zone != DEFAULT_ZONE).or(host).unwrap_or(DEFAULT_ZONE).to_owned()
 }
 
 /// `50 s`, `3 min` or `2 h`.
@@ -292,12 +301,38 @@ mod tests {
         state.set_owner(1, "one");
         assert_eq!(zone(&state, "10.1.0.1:6800", Some("one")), "z1", "a second address of the host");
         assert_eq!(zone(&state, "10.0.0.1:6801", Some("two")), "two", "the first disk of another host");
+    }
 
-        let first = state.chunkservers().next().expect("one").clone();
-        let unknown = Chunkserver { zone: DEFAULT_ZONE.into(), ..first.clone() };
-        assert_eq!(kept_zone(&state, &unknown), DEFAULT_ZONE);
+    #[test]
+    fn a_known_disk_without_a_real_zone_follows_the_other_disks_of_its_host() {
+        let mut state = MetaState::default();
+        let disks = [
+            ("one", "one"),
+            ("one", DEFAULT_ZONE),
+            ("one", "z1"),
+            ("one", "z2"),
+            ("two", DEFAULT_ZONE),
+            ("two", "two"),
+        ];
+        for (id, (host, zone)) in (1..).zip(disks) {
+            let command = Command::RegisterChunkserver {
+                store_uuid: format!("store{id}"),
+                address: format!("{host}:680{id}"),
+                zone: zone.into(),
+                election_max_ms: 1000,
+                replaces: None,
+                now_ms: 1,
+            };
+            state.apply(&command).expect("registered");
+            state.set_owner(id, host);
+        }
+        let zones = |state: &MetaState| Vec::from_iter(state.chunkservers().map(|it| kept_zone(state, it)));
+        assert_eq!(zones(&state), ["z1", DEFAULT_ZONE, "z1", "z2", DEFAULT_ZONE, "two"]);
+
         state.apply(&Command::Restore { now_ms: 1 }).expect("restored");
-        assert_eq!([kept_zone(&state, &unknown), kept_zone(&state, &first)], ["one", "z1"]);
+        assert_eq!(zones(&state), ["z1", "z1", "z1", "z2", "two", "two"]);
+        state.set_owner(5, "three");
+        assert_eq!(zones(&state)[4], "three", "its only disk");
     }
 
     #[test]
