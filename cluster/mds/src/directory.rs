@@ -66,6 +66,11 @@ pub(crate) async fn open(
     registry: &mut Registry,
 ) -> anyhow::Result<Directory> {
     let (dir, shown) = (&config.data_dir, config.data_dir.display());
+    // Before anything is made, because a restore needs an empty directory.
+    if config.join.is_empty() && [TABLES, identity::FILE].iter().all(|file| !dir.join(file).exists()) {
+        may_found(config, address)?;
+    }
+
     std::fs::create_dir_all(dir.join("raft"))
         .with_context(|| format!("can not create the data directory: data_dir={shown}"))?;
     let locked = lock(dir)?;
@@ -261,6 +266,12 @@ mod tests {
         let remedy = r#"spline host add two --role mds and its line here, and set join = ["one:6700"]"#;
         assert!(refused.to_string().contains(remedy), "{refused:#}");
         assert!(Identity::load(&config.data_dir).expect("reads").is_none(), "it can still join");
+
+        let (copy, mut state) = (dir.path().join("copy"), crate::state::MetaState::default());
+        state.apply(&Command::Found { cluster: random_id() }).expect("founded");
+        std::fs::create_dir(&copy).expect("made");
+        Store::open(&copy.join(TABLES)).expect("opens").replace(&state, None).expect("written");
+        restore(Source::Path(&copy), &config).await.expect("the other remedy works too");
     }
 
     #[tokio::test]
