@@ -77,15 +77,21 @@ pub(super) fn name_all(
 }
 
 /// The roles of a host for which `asked` were named. A metadata server passes on the calls of its host's admins, so it needs their role.
-fn roles_for(register: &Register, name: &HostName, asked: &Roles, has_mds: bool) -> Roles {
-    let had = register.hosts.get(name).map(|row| row.roles.clone()).unwrap_or_default();
+/// A worker that runs there without a certificate gets its role too, unless `asked` restricts the host.
+pub(super) fn roles_for(view: &View, name: &HostName, asked: &Roles, seen: Option<&Outsider>) -> Roles {
+    let joined = view.state.register().hosts.get(name).filter(|row| row.current.is_some());
+    let had = joined.map(|row| row.roles.clone()).unwrap_or_default();
     let usual = Roles::from_iter([Role::Gateway, Role::Chunkserver]);
-    let roles = [asked.clone(), had].into_iter().find(|roles| !roles.is_empty()).unwrap_or(usual);
-    if has_mds || roles.contains(&Role::Mds) {
-        roles.into_iter().chain([Role::Mds, Role::Admin]).collect()
-    } else {
-        roles
+    let is_restricted = !asked.is_empty() && (*asked == usual || !asked.is_superset(&usual));
+    let mut roles = [asked.clone(), had].into_iter().find(|roles| !roles.is_empty()).unwrap_or(usual);
+
+    if roles.contains(&Role::Mds) || runs_mds(view, name) || seen.is_some_and(|host| host.has_mds) {
+        roles.extend([Role::Mds, Role::Admin]);
     }
+    if !is_restricted && seen.is_some_and(|host| host.has_worker) && workers::is_storable(view.state) {
+        roles.insert(Role::Worker);
+    }
+    roles
 }
 
 impl Hosts {
@@ -130,13 +136,9 @@ impl Hosts {
             if all {
                 hosts.extend(outsiders.clone());
             }
-            let needs_mds = |name: &HostName| {
-                runs_mds(view, name) || outsiders.get(name).is_some_and(|host| host.has_mds)
-            };
-            let invite = |(host, Outsider { addresses, has_mds, has_worker, .. })| {
+            let invite = |(host, Outsider { addresses, .. }): (HostName, Outsider)| {
                 let token = Token::generate(issuer).map_err(internal)?;
-                let mut roles = roles_for(register, &host, &roles, has_mds || needs_mds(&host));
-                roles.extend((has_worker && workers::is_storable(view.state)).then_some(Role::Worker));
+                let roles = roles_for(view, &host, &roles, outsiders.get(&host));
                 let invitation = Invitation {
                     hash: token.secret.hash(),
                     roles,

@@ -1,5 +1,6 @@
 //! The role `worker`. Before level 4 the role `gateway` includes it. When the level is raised, the hosts that run a worker get it.
 
+use super::admin::name_all;
 use super::plan::View;
 use super::{Hosts, log, named};
 use crate::context::Context;
@@ -71,11 +72,20 @@ fn needs_proof(row: &HostRow) -> bool {
         && !row.roles.contains(&Role::Worker)
 }
 
+/// Whether a host has not joined yet, and has a token with the role `gateway`.
+fn is_invited_as_gateway(row: &HostRow) -> bool {
+    row.current.is_none() && row.invitation.as_ref().is_some_and(|token| token.roles.contains(&Role::Gateway))
+}
+
 impl View<'_> {
     /// The command that makes `worker` a role of its own, once that is due and every running worker was heard.
     pub(super) fn worker_role(&self) -> Option<HostCommand> {
-        let joined = || self.state.register().joined();
-        let is_known = || self.is_settled() || !joined().any(|(_, row)| needs_proof(row));
+        let register = self.state.register();
+        let joined = || register.joined();
+        let invited = || register.hosts.iter().filter(|(_, row)| is_invited_as_gateway(row));
+        let is_known = || {
+            self.is_settled() || (!joined().any(|(_, row)| needs_proof(row)) && invited().next().is_none())
+        };
         if !is_due(self.state) || !is_known() {
             return None;
         }
@@ -86,7 +96,9 @@ impl View<'_> {
         let workers = joined().filter(|(name, row)| {
             row.roles.contains(&Role::Gateway) && (!needs_proof(row) || seen.contains(name))
         });
-        Some(HostCommand::WorkerRole(workers.map(|(name, _)| name.clone()).collect()))
+        let outsiders = name_all(register, &self.outsiders()).unwrap_or_default();
+        let coming = invited().filter(|(name, _)| outsiders.get(*name).is_some_and(|host| host.has_worker));
+        Some(HostCommand::WorkerRole(workers.chain(coming).map(|(name, _)| name.clone()).collect()))
     }
 
     /// The hosts on which a worker runs although they lack the role.

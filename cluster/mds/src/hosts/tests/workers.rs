@@ -1,6 +1,7 @@
 //! The role `worker`, before and after the level is raised.
 
 use super::*;
+use crate::hosts::admin::roles_for;
 use crate::hosts::workers::{check_roles, too_old};
 use crate::tasks::crew::Worker;
 
@@ -59,6 +60,34 @@ fn a_host_that_has_not_joined_needs_the_role_if_it_runs_a_worker() {
     lab.hear(2, "gateway", 0);
     lab.hear(3, "gateway", 0);
     assert_eq!(Vec::from_iter(lab.view().outsiders().iter().map(|host| host.has_worker)), [true, false]);
+
+    raise(&mut lab, Level::WORKERS);
+    let outsiders = lab.view().outsiders();
+    let gets = |asked: &[Role]| {
+        let asked = asked.iter().copied().collect();
+        roles_for(&lab.view(), &name(2), &asked, outsiders.first()).contains(&Role::Worker)
+    };
+    assert!(gets(&[]) && gets(&[Role::Gateway, Role::Chunkserver, Role::Admin]));
+    assert!(!gets(&[Role::Gateway]) && !gets(&[Role::Gateway, Role::Chunkserver]), "--only");
+}
+
+#[test]
+fn a_token_from_before_the_level_gets_the_role_if_its_host_runs_a_worker() {
+    let mut lab = Lab::with(&[]);
+    raise(&mut lab, Level::SNAPSHOTS);
+    let tokens = [2, 3].map(|host| (lab.invite(host), host));
+    raise(&mut lab, Level::WORKERS);
+    lab.new_leader();
+    lab.pass(0);
+    lab.hear(2, "worker", 0);
+    lab.hear(3, "gateway", 0);
+    lab.pass(3);
+    assert!(roles_for(&lab.view(), &name(2), &[].into(), None).contains(&Role::Gateway), "a second token");
+
+    for (token, host) in tokens {
+        lab.join(token, host).expect("joins");
+    }
+    assert_eq!(workers(&lab), Some(vec![name(2)]));
 }
 
 #[test]
