@@ -1,6 +1,7 @@
 //! Finds the first disk in the beginning of a tar or zip archive. Pure.
 //!
-//! Called by `remedy`, which has the whole archive unpacked if none is found. So whatever is unusual or damaged is `None`.
+//! Called by `remedy`, which has the whole archive unpacked if none is found. So whatever is unusual or damaged is `None`. An ISO
+//! image often only accompanies a disk, so it is taken only if the archive is seen to end without another one.
 
 use super::container::{Container, Way, is_disk};
 
@@ -28,6 +29,11 @@ impl Member<'_> {
         !base.starts_with("._") && (is_raw(&name) || is_named)
     }
 
+    fn is_iso(&self) -> bool {
+        let name = self.name.to_ascii_lowercase();
+        Container::of_name(&name).map_or(name, |(_, stem)| stem).ends_with(".iso")
+    }
+
     /// Unless it is only a part of a disk, or has a name that tools or terminals do not take as it is.
     fn usable(self) -> Option<Self> {
         let is_part = self.name.strip_suffix(".vmdk").is_some_and(|stem| {
@@ -52,6 +58,7 @@ pub(super) fn is_tar(head: &[u8]) -> bool {
 pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
     // What records have said about the next member.
     let (mut long_name, mut long_size, mut is_sparse) = (None, None, false);
+    let mut iso = None;
     while is_tar(rest) {
         let (header, after) = rest.split_at(BLOCK_BYTES);
         let stored = number(&header[124..136])?;
@@ -84,16 +91,22 @@ pub(super) fn disk_in_tar(mut rest: &[u8]) -> Option<Member<'_>> {
                 let has_holes = std::mem::take(&mut is_sparse) || kind == b'S';
                 let member = Member { name, size, head: if has_holes { &[] } else { data } };
                 if matches!(kind, b'0' | b'S' | 0) && (has_holes || member.is_disk() || is_disk(data)) {
-                    return member.usable();
+                    if !member.is_iso() {
+                        return member.usable();
+                    }
+                    iso = iso.or(Some(member));
                 }
             }
         }
         rest = after.get(usize::try_from(stored).ok()?.checked_next_multiple_of(BLOCK_BYTES)?..)?;
     }
-    None
+    iso.filter(|_| rest.starts_with(&[0; BLOCK_BYTES]))?.usable()
 }
 
 pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
+    // unzip translates other names.
+    let is_plain = |member: &Member| member.name.is_ascii();
+    let mut iso = None;
     while rest.starts_with(b"PK\x03\x04") {
         let field = |at: usize, bytes: usize| {
             Some(rest.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
@@ -103,12 +116,14 @@ pub(super) fn disk_in_zip(mut rest: &[u8]) -> Option<Member<'_>> {
             field(22, 4).map(|size| size as u64).filter(|size| has_sizes && *size != u64::from(u32::MAX));
         let member = Member { name: text(rest.get(30..name_end)?), size, head: rest };
         if member.is_disk() {
-            // unzip translates other names.
-            return member.usable().filter(|member| member.name.is_ascii());
+            if !member.is_iso() {
+                return member.usable().filter(is_plain);
+            }
+            iso = iso.or(Some(member));
         }
         rest = rest.get(name_end + field(28, 2)? + field(18, 4)?..)?;
     }
-    None
+    iso.filter(|_| rest.starts_with(b"PK\x01\x02"))?.usable().filter(is_plain)
 }
 
 /// A field of tar: octal, or binary after a first byte of 128.

@@ -53,6 +53,14 @@ const VHD: Container = known("a VHD image", "vhd vpc", &[b"conectix"], Qemu("vpc
 const VDI: Container = known("a VDI image", "vdi", &[], Qemu("vdi"));
 const DMG: Container = known("a DMG image", "dmg", &[], Qemu("dmg"));
 const LZMA: Container = known("an lzma file", "lzma", &[], Packed("lzma"));
+const BROTLI: Container = known("a Brotli file", "br", &[], Packed("brotli"));
+pub(super) const COMPRESS: Container = known("a file of compress", "z", &[b"\x1f\x9d\x90"], Packed("gzip"));
+const ENCRYPTED: Container = known(
+    "an encrypted file",
+    "gpg pgp age",
+    &[b"age-encryption.org/", b"-----BEGIN AGE ", b"-----BEGIN PGP MESSAGE", b"Salted__"],
+    Advice("decrypt it first"),
+);
 const VMDK: Container = known("a VMDK image", "vmdk", &[b"KDMV", b"COWD"], Qemu("vmdk"));
 const CPIO: Container = known(
     "a cpio archive",
@@ -81,7 +89,7 @@ const PAGE: Container = known(
 
 const ALL: &[Container] = &[
     known("a gzip file", "gz gzip", &[b"\x1f\x8b\x08"], Packed("gzip")),
-    known("a file of compress", "", &[b"\x1f\x9d\x90"], Packed("gzip")),
+    COMPRESS,
     known("an xz file", "xz", &[b"\xfd7zXZ\0"], Packed("xz")),
     known("a zstd file", "zst zstd", &[b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18"], Packed("zstd")),
     known("a bzip2 file", "bz2", &[b"BZh"], Packed("bzip2")),
@@ -89,10 +97,12 @@ const ALL: &[Container] = &[
     known("an lzop file", "lzo", &[b"\x89LZO\0\r\n"], Packed("lzop")),
     known("an lzip file", "lz", &[b"LZIP\x01"], Packed("lzip")),
     LZMA,
+    BROTLI,
     known("a qcow image", "", &[b"QFI\xfb\0\0\0\x01"], Qemu("qcow")),
     known("a qcow2 image", "qcow2 qcow qc2", &[b"QFI\xfb"], Qemu("qcow2")),
     known("a QED image", "qed", &[b"QED\0"], Qemu("qed")),
     known("a VHDX image", "vhdx", &[b"vhdxfile"], Qemu("vhdx")),
+    known("a checkpoint of Hyper-V", "avhdx avhd", &[], Advice("merge it into its parent with Merge-VHD")),
     known("a Parallels image", "hds", &[b"WithoutFreeSpace", b"WithouFreSpacExt"], Qemu("parallels")),
     known("a Bochs image", "", &[b"Bochs Virtual HD Image"], Qemu("bochs")),
     known("a cloop image", "", &[b"#!/bin/sh\n#V2.0 Format"], Qemu("cloop")),
@@ -133,12 +143,7 @@ const ALL: &[Container] = &[
         &[b"MSWIM\0\0\0"],
         Advice("it has files and no disk, apply it to a file system with wimlib-imagex"),
     ),
-    known(
-        "an encrypted file",
-        "gpg age",
-        &[b"age-encryption.org/", b"-----BEGIN AGE ", b"-----BEGIN PGP MESSAGE", b"Salted__"],
-        Advice("decrypt it first"),
-    ),
+    ENCRYPTED,
     known(
         "a pointer of Git LFS",
         "",
@@ -146,6 +151,9 @@ const ALL: &[Container] = &[
         Advice("fetch the image with git lfs pull"),
     ),
 ];
+
+/// Those that may begin with anything, so that only the name tells.
+const WITHOUT_MAGIC: [Container; 4] = [LZMA, BROTLI, COMPRESS, ENCRYPTED];
 
 /// How the answers of web servers begin, in lower case.
 const PAGES: [&str; 9] = ["<", "{\"", "{\n", "http/", "401 ", "403 ", "404 ", "404:", "not found"];
@@ -174,6 +182,12 @@ impl Container {
             .or_else(|| of_text(head))
     }
 
+    /// Like [`Self::of_head`], for a file with this name.
+    pub(super) fn of_file(head: &[u8], name: &str) -> Option<Self> {
+        let named = Self::of_name(name).map(|(it, _)| it);
+        Self::of_head(head).or(named.filter(|it| WITHOUT_MAGIC.contains(it) && !is_disk(head)))
+    }
+
     /// What the last bytes of so many belong to. Such a container may begin like a raw disk.
     pub(super) fn of_tail(tail: &[u8], length: u64) -> Option<Self> {
         let before = length.checked_sub(TAIL_BYTES as u64)?;
@@ -199,7 +213,7 @@ impl Container {
     /// What is inside of another container, of which only the first bytes are known, if any.
     pub(super) fn inside(head: &[u8], name: &str) -> Option<Self> {
         let named = Self::of_name(name).map(|(it, _)| it);
-        Self::of_head(head).or(named.filter(|it| head.is_empty() || [VHD, DMG].contains(it)))
+        Self::of_file(head, name).or(named.filter(|it| head.is_empty() || [VHD, DMG].contains(it)))
     }
 }
 
@@ -297,5 +311,17 @@ mod tests {
         let footer = disk(&[(0, b"conectix"), (48, &(1u64 << 20).to_be_bytes())]);
         assert_eq!(Container::of_tail(&footer, (1 << 20) + 512), Some(VHD));
         assert_eq!(Container::of_tail(&footer, 2 << 20), None);
+    }
+
+    #[test]
+    fn the_name_decides_only_where_no_magic_can() {
+        let (unknown, table) = (disk(&[(0, b"\x8c\x0d\x04\x09")]), disk(&[(510, b"\x55\xaa")]));
+        for name in ["d.img.gpg", "k.img.lzma", "x.img.br", "x.img.Z"] {
+            assert!(Container::of_file(&unknown, name).is_some(), "{name}");
+            assert!(Container::inside(&unknown, name).is_some(), "{name}");
+            assert_eq!(Container::of_file(&table, name), None, "{name}");
+        }
+        assert_eq!(Container::of_file(&unknown, "raw.gz"), None);
+        assert!(Container::of_name("x.avhdx").is_some());
     }
 }

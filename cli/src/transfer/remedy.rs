@@ -4,7 +4,7 @@
 //! commands write only files that do not exist yet. Must not know the cluster.
 
 use super::archive::{disk_in_tar, disk_in_zip};
-use super::container::{Container, TAR, Way};
+use super::container::{COMPRESS, Container, TAR, Way};
 use crate::shell::quoted;
 use spline_types::VolumeName;
 use std::io::{Read, Write};
@@ -117,6 +117,10 @@ pub(super) fn for_load(
                 } else {
                     ""
                 };
+                // A pipe hides that its first program has failed, and half a disk would be loaded. Only a file can be read twice.
+                if path.is_some() {
+                    script.steps.push(place.given_to(&format!("{program} -t{force}"), "", ""));
+                }
                 (
                     place.given_to(&format!("{program} -dc{force}"), "", ""),
                     unpacked(program, &head),
@@ -182,7 +186,11 @@ pub(super) fn for_save(
 ) -> Option<(&'static str, Option<String>)> {
     let (outer, stem) = Container::of_name(&path.file_name()?.to_string_lossy())?;
     let (packer, inner) = match outer.way {
-        Way::Packed(program) => (Some(program), Container::of_name(&stem).map(|(it, _)| it)),
+        Way::Packed(program) => {
+            // gzip only reads that format.
+            let packer = if outer == COMPRESS { "compress" } else { program };
+            (Some(packer), Container::of_name(&stem).map(|(it, _)| it))
+        }
         _ => (None, Some(outer)),
     };
     let (mut script, file) = (Script::new(source), word(path));

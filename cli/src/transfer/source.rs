@@ -60,7 +60,7 @@ impl Source {
         let format = wanted.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
         let refusal = wanted.format.is_none().then(|| refusal(wanted, length.is_some()));
         if let Some(refusal) = refusal.as_ref().filter(|_| !is_diff)
-            && let Some(found) = container(&mut input, length).with_context(unreadable)?
+            && let Some(found) = container(&mut input, length, &wanted.file).with_context(unreadable)?
         {
             return Err(refusal(found, read_ahead(&mut input, remedy::LOOK_BYTES).with_context(unreadable)?));
         }
@@ -173,12 +173,13 @@ fn read_ahead(input: &mut Input, bytes: u64) -> io::Result<&[u8]> {
 }
 
 /// What the input is, unless it is a raw disk. The end of a stream is not known yet.
-fn container(input: &mut Input, length: Option<u64>) -> io::Result<Option<Container>> {
+fn container(input: &mut Input, length: Option<u64>, path: &Path) -> io::Result<Option<Container>> {
     let (mut tail, length) = ([0; TAIL_BYTES], length.unwrap_or_default());
     if let Some(offset) = length.checked_sub(TAIL_BYTES as u64) {
         input.get_ref().1.read_exact_at(&mut tail, offset)?;
     }
-    Ok(Container::of_tail(&tail, length).or(Container::of_head(read_ahead(input, HEAD_BYTES)?)))
+    let head = read_ahead(input, HEAD_BYTES)?;
+    Ok(Container::of_tail(&tail, length).or(Container::of_file(head, &path.to_string_lossy())))
 }
 
 /// What a regular file is, unless it is a raw disk.
@@ -189,7 +190,7 @@ pub(super) fn container_at(path: &Path) -> io::Result<Option<Container>> {
     };
     let mut input = Cursor::new(Vec::new()).chain(File::open(path)?);
     let _ = fadvise(input.get_ref().1, 0, None, Advice::Random);
-    let found = container(&mut input, Some(length));
+    let found = container(&mut input, Some(length), path);
 
     // Another host may be writing a shared file, so nothing of it may stay in this one's cache.
     for offset in [0, length.saturating_sub(HEAD_BYTES)] {

@@ -28,6 +28,8 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
         (vhd, "fixed"),
         ("", "- < <(cat fixed)"),
         ("", "- < <(cat sparse)"),
+        ("echo seed > seed.iso; tar -cf b.ova seed.iso d.vmdk", "b.ova"),
+        ("cp d.raw d.iso; tar -cf iso.tar README d.iso", "iso.tar"),
     ];
     for (number, (make, input)) in cases.into_iter().enumerate() {
         sh.script(make)?;
@@ -36,6 +38,13 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
         sh.script(&format!("{command}; spline volume save c{number} - | cmp - d.raw")).context(command)?;
     }
 
+    sh.script("cat d.raw d.raw d.raw | gzip | head -c -100 > cut.gz")?;
+    let command = recommended(sh, "spline volume load cut.gz cut", 1)?;
+    let said = sh.script(&format!("set +o pipefail; {{ {command}; }} 2>&1 || echo failed"))?;
+    ensure!(said.ends_with("failed\n") && !sh.script("spline volume ls")?.contains("cut"), "{said}");
+
+    sh.script("cp d.raw d.img.gpg")?;
+    sh.refuses("volume load d.img.gpg secret", 1, "decrypt it first")?;
     sh.script("echo '<!DOCTYPE html><title>404</title>' > page.img")?;
     sh.refuses("volume load page.img page", 1, "web page")?;
     let said = sh.script("spline nbd export \"file:$PWD/c4.raw\" 2>&1 || true")?;
@@ -51,6 +60,11 @@ pub(super) fn saves(sh: &Shell) -> anyhow::Result<()> {
     ] {
         let command = recommended(sh, &format!("spline volume save c0 {file}"), 2)?;
         sh.script(&format!("test ! -e {file}; test ! -e *.partial; {command}; {check}")).context(command)?;
+    }
+    for (file, remedy) in
+        [("x.img.Z", "| compress >"), ("x.img.br", "| brotli >"), ("x.avhdx", "another name")]
+    {
+        sh.refuses(&format!("volume save c0 {file}"), 2, remedy)?;
     }
     for line in ["x.vmdk --format raw 2>&1", "- 2>&1 > x.vmdk"] {
         let said = sh.script(&format!("spline volume save c0 {line}; cmp x.vmdk d.raw"))?;
