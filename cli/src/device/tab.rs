@@ -6,6 +6,8 @@ use crate::args::value;
 use anyhow::{Context, bail, ensure};
 use spline_nbd_device::Device;
 use spline_process::text::{self, Text};
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 /// A line of the file.
@@ -63,7 +65,24 @@ fn unique(row: Row, before: &[anyhow::Result<Row>]) -> anyhow::Result<Row> {
 
 /// The devices that lines name, sound or not. No other volume may get them: a mount would find the wrong disk there.
 pub fn named_devices(path: &Path) -> Vec<Device> {
-    let text = Text::read(path, text::BYTES_MAX).unwrap_or_default();
+    let mut bytes = Vec::new();
+    // `read` reports a file that can not be read.
+    let _ = File::open(path).and_then(|file| file.take(text::BYTES_MAX).read_to_end(&mut bytes));
+    let text = Text::decode(&bytes);
+    let mut devices = devices_in(&text);
+
+    if text.entries().any(|(_, line)| line.is_err()) {
+        // A device's name is ASCII in any encoding, with null bytes between its letters in UTF-16.
+        let ascii =
+            bytes.iter().filter(|byte| **byte != 0).map(|byte| if byte.is_ascii() { *byte } else { b' ' });
+        let mut guessed = devices_in(&Text::decode(&Vec::from_iter(ascii)));
+        guessed.retain(|device| !devices.contains(device));
+        devices.extend(guessed);
+    }
+    devices
+}
+
+fn devices_in(text: &Text) -> Vec<Device> {
     let words = text.entries().flat_map(|(_, line)| line.unwrap_or_default().split_whitespace());
     words.filter_map(|word| word.parse().ok()).collect()
 }
@@ -133,5 +152,14 @@ mod tests {
         ];
         assert_eq!(said.len(), expected.len(), "{said:?}");
         said.iter().zip(expected).for_each(|(said, expected)| assert!(said.contains(expected), "{said}"));
+    }
+
+    #[test]
+    fn a_line_in_an_unknown_encoding_keeps_its_device() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        for text in [&b"a /dev/nbd0 \x96 ro # nbd5\n"[..], b"a\xa0nbd0\n", b"a\0 \0n\0b\0d\x000\0\n\0"] {
+            std::fs::write(&file, text).expect("writes");
+            assert_eq!(named_devices(file.path()), [Device(0)], "{text:?}");
+        }
     }
 }
