@@ -3,7 +3,7 @@
 use clap::Parser;
 use prometheus_client::registry::Registry;
 use spline_process::config::address::{self, Listen};
-use spline_process::config::path;
+use spline_process::config::{path, rate};
 use spline_process::flags::exit_code;
 use spline_process::{CommonFlags, environment, memory, metrics, signals};
 use spline_trust::{HostDir, Settings, Trust};
@@ -28,7 +28,7 @@ struct Flags {
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<Listen>,
     /// Bytes per second that backups and flattens copy together, such as 50M; 0: no limit
-    #[arg(long, value_name = "SIZE", value_parser = spline_process::config::rate::parse)]
+    #[arg(long, value_name = "SIZE", value_parser = task_rate)]
     task_rate: Option<ByteSize>,
     /// Serve metrics over HTTP here
     #[arg(long, value_name = "ADDRESS")]
@@ -36,6 +36,15 @@ struct Flags {
 }
 
 const EXAMPLE: &str = "Example:\n  spline-worker --listen 10.0.0.1:6720 --mds 10.0.0.1:6700";
+
+/// `100Mb` counts bytes, with a warning, because a server must start with the flags of an earlier release.
+fn task_rate(text: &str) -> Result<ByteSize, String> {
+    rate::parse(text).or_else(|why| {
+        let size: ByteSize = text.parse().map_err(|_| why.clone())?;
+        eprintln!("warning: --task-rate is taken as {size}/s: {why}");
+        Ok(size)
+    })
+}
 
 fn main() -> ExitCode {
     exit_code("spline-worker", run(&environment::parse()))

@@ -158,6 +158,19 @@ fn every_process_reads_the_same_spellings() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_worker_starts_with_the_rate_flag_of_an_earlier_release() -> anyhow::Result<()> {
+    let run = |rate: &str| {
+        let flags = ["--print-config", "--task-rate", rate];
+        anyhow::Ok(Command::new(binaries::find("spline-worker")?).args(flags).output()?)
+    };
+    let ended = run("100Mb")?;
+    ensure!(String::from_utf8_lossy(&ended.stdout).contains("task_rate = \"100MiB\""), "{ended:?}");
+    ensure!(String::from_utf8_lossy(&ended.stderr).contains("not bits"), "{ended:?}");
+    ensure!(run("100Mbit")?.status.code() == Some(2));
+    Ok(())
+}
+
+#[test]
 fn paths_are_read_by_one_rule() -> anyhow::Result<()> {
     let place = Place::new()?;
     let here = place.path().canonicalize()?;
