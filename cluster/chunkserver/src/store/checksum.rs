@@ -19,9 +19,9 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Returns the checksum of a chunk's block: the crc32c of its 4096 bytes XOR that of its address. So a block
-/// that the disk has written to or read from a wrong place does not match. The result is never 0, which stands
-/// for "not allocated", and never [`DAMAGED`].
+/// Returns the checksum of a chunk's block: the crc32c of its 4096 bytes XOR that of its address. So a checksum that lies in a
+/// wrong place does not match. Nor do wrong bytes, unless they have the same crc32c, as blocks have that end with their own. The
+/// result is never 0, which stands for "not allocated", and never [`DAMAGED`].
 pub fn of_block(id: ChunkId, block: u32, bytes: &[u8]) -> u32 {
     with_address(id, block, crc32c(bytes))
 }

@@ -21,8 +21,9 @@
 //! *one_name_to_change*: a slot that anything else names is never changed. The part gets another slot with a copy first.
 //! Mending is no change: it writes what the checksum says.
 //!
-//! Reads take no lock while they read: they note slots and checksums, read the data, and compare. A write in between shows
-//! as a mismatch, and the data is then read again while writers wait. Invariants: `replicas_identical`.
+//! Reads take no lock while they read: they note slots and checksums, read the data, and compare. After a mismatch, which a
+//! write in between may cause, the data is read again while writers wait. So it is if the chunk has given up a slot meanwhile:
+//! that may hold another chunk's block by now, which can match the checksum. Invariants: `replicas_identical`.
 
 mod copying;
 mod scanning;
@@ -101,6 +102,13 @@ struct State {
     doubtful: BTreeSet<u32>,
 }
 
+/// Where blocks lay at one moment, and their checksums.
+struct Located {
+    runs: Vec<Run>,
+    sums: Vec<u32>,
+    releases: u64,
+}
+
 /// A chunk.
 pub struct Chunk {
     id: ChunkId,
@@ -109,6 +117,8 @@ pub struct Chunk {
     slabs: Arc<Slabs>,
     changes: Arc<Changes>,
     state: RwLock<State>,
+    /// How often it has given up slots.
+    releases: AtomicU64,
     /// When the chunk was last used, in the cache's ticks.
     pub used: AtomicU64,
     /// Whether the cache knows that its checksums are in memory.
@@ -135,6 +145,7 @@ impl Chunk {
             slabs: Arc::clone(slabs),
             changes: Arc::clone(changes),
             state: RwLock::new(state),
+            releases: AtomicU64::default(),
             used: AtomicU64::default(),
             is_cached: AtomicBool::default(),
         }
@@ -153,11 +164,8 @@ impl Chunk {
     pub fn read(&self, range: ChunkRange, patience: Patience) -> Result<Vec<u8>, StoreError> {
         let blocks = blocks_of(range);
         // The data is read without the lock, because usually nothing writes these blocks at the same time.
-        let (runs, sums) = {
-            let state = self.with_sums(&blocks, patience)?;
-            (state.map.runs(blocks.clone()), state.sums.of(&blocks).to_vec())
-        };
-        if let Ok(data) = self.read_runs(&runs, &blocks, &sums, patience)? {
+        let located = self.locate_all(&blocks, patience)?;
+        if let Some(data) = self.read_unlocked(&located, &blocks, patience)? {
             return Ok(cut(data, range, &blocks));
         }
         if patience == Patience::Inline {
@@ -168,6 +176,28 @@ impl Chunk {
             Ok(data) => Ok(cut(data, range, &blocks)),
             Err(block) => Err(StoreError::Corrupt { chunk: self.key(), block }),
         }
+    }
+
+    fn locate_all(&self, blocks: &Range<u32>, patience: Patience) -> Result<Located, StoreError> {
+        let state = self.with_sums(blocks, patience)?;
+        let (runs, sums) = (state.map.runs(blocks.clone()), state.sums.of(blocks).to_vec());
+        Ok(Located { runs, sums, releases: self.releases.load(Ordering::SeqCst) })
+    }
+
+    /// Returns `None` if a block does not match its checksum, or if its slot may belong to another chunk by now.
+    fn read_unlocked(
+        &self,
+        located: &Located,
+        blocks: &Range<u32>,
+        patience: Patience,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        let data = self.read_runs(&located.runs, blocks, &located.sums, patience)?;
+        Ok(data.ok().filter(|_| self.releases.load(Ordering::SeqCst) == located.releases))
+    }
+
+    /// Tells reads under way that a slot is given up. Called under the exclusive lock, before the slot's name can end.
+    fn note_release(&self) {
+        self.releases.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Reads whole blocks and compares checksums. The inner error is the first block that does not match.
@@ -307,6 +337,7 @@ impl Chunk {
     /// Ends the use of the chunk. Returns its slots, each with the name that the chunk had for it.
     pub fn remove(&self) -> Vec<Slot> {
         let mut state = self.exclusive();
+        self.note_release();
         state.removed = true;
         state.summary = None;
         state.doubtful.clear();

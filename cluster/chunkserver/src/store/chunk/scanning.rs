@@ -2,7 +2,7 @@
 //!
 //! Called by checks and by mending. Must not know: other replicas, rates.
 
-use super::{BLOCK, Chunk};
+use super::{BLOCK, Chunk, Located};
 use crate::store::checksum::{self, ZERO_BLOCK};
 use crate::store::map::{PART_BLOCKS, Parts, Run, Start};
 use crate::store::{Patience, StoreError, block_io};
@@ -21,7 +21,7 @@ impl Chunk {
     /// # Errors
     /// If the checksums can not be read.
     pub fn verify(&self, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
-        let (runs, sums) = self.look_up(&blocks)?;
+        let Located { runs, sums, .. } = self.locate_all(&blocks, Patience::Blocking)?;
         let bad = self.mismatches(&runs, &blocks, &sums)?;
         if bad.is_empty() {
             return Ok(bad);
@@ -43,7 +43,7 @@ impl Chunk {
 
     fn hash(&self, part: usize) -> Result<Option<NonZero<u64>>, StoreError> {
         let blocks = part as u32 * PART_BLOCKS..(part as u32 + 1) * PART_BLOCKS;
-        let (runs, sums) = self.look_up(&blocks)?;
+        let Located { runs, sums, .. } = self.locate_all(&blocks, Patience::Blocking)?;
 
         let (mut hash, mut is_sound) = (Context::new(&SHA256), true);
         self.scan(&runs, &blocks, &sums, |block, bytes| match bytes {
@@ -55,12 +55,6 @@ impl Chunk {
             None => is_sound = false,
         })?;
         Ok(NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound))
-    }
-
-    /// Returns where blocks lie, and their checksums.
-    fn look_up(&self, blocks: &Range<u32>) -> Result<(Vec<Run>, Vec<u32>), StoreError> {
-        let state = self.with_sums(blocks, Patience::Blocking)?;
-        Ok((state.map.runs(blocks.clone()), state.sums.of(blocks).to_vec()))
     }
 
     fn mismatches(&self, runs: &[Run], blocks: &Range<u32>, sums: &[u32]) -> Result<Vec<u32>, StoreError> {

@@ -166,6 +166,7 @@ impl Chunk {
         for part in parts_of(&blocks) {
             if state.map.blocks(part) != 0 {
                 state.sums.forget_part(part);
+                self.note_release();
                 self.slabs.end_names(Arc::make_mut(&mut state.map).clear(part, u16::MAX));
             }
         }
@@ -454,6 +455,7 @@ impl Chunk {
 
     /// Notes that the chunk does not need a slot any more. Its name ends after the next checkpoint.
     fn leave(&self, slot: Slot) {
+        self.note_release();
         self.slabs.note_ending(1, 0);
         self.changes.left.lock().expect("no panic under the lock").push(slot);
     }
