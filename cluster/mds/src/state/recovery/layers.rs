@@ -140,6 +140,7 @@ impl MetaState {
     pub(super) fn recover_covers(&mut self, &Covers { volume: id, end, whole }: &Covers) {
         let Some(volume) = self.owner(id).filter(|_| self.is_recovering()) else { return };
         let is_covered = |layer: &Layer| whole >= layer.chunk_counts().map(|(_, count)| count).sum::<u32>();
+        let rolls_back = self.errands(id).iter().any(|errand| self.is_due(id, &errand.order));
         match &volume.lineage.layer {
             Some(layer) if self.is_dead(layer) && is_covered(layer) => {
                 // A snapshot dies only when nothing needs it. A layer that is merely forgotten may lie below older snapshots.
@@ -150,10 +151,8 @@ impl MetaState {
                 }
             }
             // No copyset knows of the end of a backup, so the row of its pin proves nothing.
-            Some(layer) if is_covered(layer) && self.format_level() >= Level::WORKERS => {
-                if !self.errands(id).iter().any(|errand| self.is_due(id, &errand.order)) {
-                    self.flattened(id);
-                }
+            Some(layer) if is_covered(layer) && self.format_level() >= Level::WORKERS && !rolls_back => {
+                self.flattened(id);
             }
             None if volume.lineage.source.is_none() => {
                 // Its gateway has named no layer, so only snapshots from before a flatten lack one, and only where that has covered.
