@@ -142,7 +142,11 @@ impl Site {
     /// Faults that outlast a few repetitions neither hide backups nor damage them, and refusals name their cause.
     fn meet_lasting_faults(&self, id: &str) -> anyhow::Result<()> {
         let (list, verify) = (|| self.spline("backup ls"), || self.spline(&format!("backup verify {id}")));
-        let listed = list()?;
+        let listed = wait_until("the pins of deleted volumes to go", RECOVERY_LIMIT, || {
+            let is_unpinned = |backup: &Value| backup["pins"] == Value::Array(Vec::new());
+            Ok(Some(list()?)
+                .filter(|listed| listed.as_array().is_some_and(|all| all.iter().all(is_unpinned))))
+        })?;
         for fault in [Fault::Page, Fault::Unfinished] {
             assert_eq!(self.proxy.during(fault, "?", 4, list)?, listed, "{fault:?}");
         }
