@@ -6,7 +6,7 @@
 //! - The layer of a clone that is closed, of a volume that was restored from a backup and of all clones above that, and of the snapshots
 //!   of these and of a flattened clone. Then a cell that the clone has not changed may give an I/O error. None gives other data.
 //!
-//! Deleted volumes and snapshots may come back. After the catalogue is restored, nothing is lost.
+//! Deleted volumes and snapshots may come back, and so may sessions, for one lease. After the catalogue is restored, nothing is lost.
 
 use super::{Kept, Stage};
 use anyhow::{Context, ensure};
@@ -153,6 +153,10 @@ impl Stage {
                 "{} is back as {name}",
                 content.name
             );
+            // The copy may say that it is open on the other gateway.
+            if !self.spline(&["volume", "info", &name])?["session"].is_null() {
+                self.cluster.wait_until_lease_is_over(&name)?;
+            }
             self.check_remains(&name, content, content.origin.created > known)?;
         }
 
@@ -219,7 +223,7 @@ impl Stage {
         }
         for name in list(&self.spline(&["volume", "ls"])?).iter().map(|volume| text(&volume["name"])) {
             if open.iter().all(|volume| volume != name) {
-                self.remove(name)?;
+                self.spline(&["volume", "rm", name, "--snapshots", "delete", "--yes", "--force"])?;
             }
         }
         Ok(())
