@@ -114,16 +114,16 @@ impl Rehearsal<'_> {
     fn for_good(&mut self, from: u64) -> anyhow::Result<()> {
         println!("  the level is raised");
         self.install_mds(self.new)?;
+        if let Some(worker) = &mut self.worker {
+            is_refused(&self.cluster, &UPGRADE, "workers=")?;
+            reinstall(worker, self.new)?;
+        }
         for at in 0..3 {
             is_refused(&self.cluster, &UPGRADE, "chunkservers=")?;
             self.install_chunkserver(at, self.new)?;
         }
         is_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
         self.reload_gateway(self.new)?;
-        if let Some(worker) = &mut self.worker {
-            is_refused(&self.cluster, &UPGRADE, "workers=")?;
-            reinstall(worker, self.new)?;
-        }
         let told = insist(&self.cluster, &UPGRADE)?;
         ensure!(told["from"] == from && told["level"] == RELEASED_LEVEL + 1, "{told}");
 
