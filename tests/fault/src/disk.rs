@@ -69,7 +69,8 @@ pub fn check_all_sound(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_sound_except(cluster, None)
 }
 
-/// As [`check_all_sound`], but the `rotten` chunkserver may have mended blocks.
+/// As [`check_all_sound`], but the `rotten` chunkserver may have mended blocks. So may others once they have installed a copy of a
+/// replica, because that brings its damaged blocks along, marked as such.
 ///
 /// # Errors
 /// As there.
@@ -79,9 +80,11 @@ pub fn check_sound_except(cluster: &mut Cluster, rotten: Option<usize>) -> anyho
     wait_until("a check of all disks", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
     for (at, server) in cluster.chunkservers.iter().enumerate() {
         let log = server.log()?;
+        let mut may_have_damage = Some(at) == rotten;
         let found = log.lines().find(|line| {
+            may_have_damage |= rotten.is_some() && line.contains("snapshot installed");
             let is_damage = ["is damaged", "damaged block"].iter().any(|text| line.contains(text));
-            line.contains("has other data") || (is_damage && Some(at) != rotten)
+            line.contains("has other data") || (is_damage && !may_have_damage)
         });
         ensure!(found.is_none(), "{}: {found:?}", server.name());
     }

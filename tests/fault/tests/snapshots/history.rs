@@ -36,7 +36,7 @@ const CUTS: usize = 3;
 const SNAPSHOTS_MAX: usize = 12;
 /// Most space that the cluster's directory may take, MiB. More means that something is never deleted.
 const SPACE_MAX: u64 = 2 << 10;
-/// The only chunkserver whose blocks rot. So each block has two sound replicas, and damage on the others is a defect.
+/// The only chunkserver whose blocks rot. So each block has a sound replica, even while a copy spreads the damage.
 const ROTTING: usize = 2;
 const STORE: &str = "store";
 const USED: &str = "spline_chunkserver_used_bytes";
