@@ -337,6 +337,7 @@ impl Scrub {
             // The peer does not limit what it reads for this, so it counts here.
             pass.take(COMPARE_COST + read.bytes).await;
             let mut differs = timeout(COMPARE_LIMIT, checksums_differ(copyset, chunk, peer)).await;
+            let by = if differs == Ok(true) { "checksums" } else { "bytes" };
             if let (Ok(false), Some(ours)) = (&differs, &ours) {
                 differs = timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours)).await;
             }
@@ -345,7 +346,7 @@ impl Scrub {
                 Ok(true) => {
                     differing += 1;
                     tracing::error!(
-                        copyset = %id, %chunk, %peer,
+                        copyset = %id, %chunk, %peer, by,
                         "a chunk has other data on another replica, although both match their checksums: the replica that differs \
                          from all others is wrong, have its chunkserver filled again"
                     );

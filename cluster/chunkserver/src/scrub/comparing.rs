@@ -42,8 +42,10 @@ pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: Node
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         };
-        // Else it was written meanwhile.
-        if after.digest == before.digest {
+        // The digest alone does not tell that it was not written meanwhile: a discard and a write can bring the same one back.
+        let changed = copyset.shared().changed(chunk.chunk);
+        let is_unchanged = chunk.is_kept() || changed.iter().all(|index| *index <= before.progress.applied);
+        if is_unchanged && after.digest == before.digest {
             return true;
         }
     }
