@@ -68,6 +68,7 @@ const LEVELS: &[(&str, u8)] = &[
     ("spline-process", 1),
     ("spline-file", 1),
     ("spline-rbd", 1),
+    ("spline-disk", 1),
     ("spline-client", 2),
     ("spline-raft", 2),
     ("spline-backup", 2),

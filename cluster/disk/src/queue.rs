@@ -1,0 +1,195 @@
+//! The handle through which tasks read, write and sync. It completes short transfers, whichever engine is behind it.
+
+use crate::metrics::Metrics;
+use crate::request::{Operation, Request, Waiting};
+use crate::{ALIGNMENT, AlignedBuffer};
+use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
+use prometheus_client::registry::Registry;
+use std::fs::File;
+use std::sync::Arc;
+use std::{fmt, io};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+/// Most syncs at once. Each occupies a thread, of the kernel or of the pool, and other requests need one too at times.
+pub(crate) const SYNCS: usize = 2;
+
+/// What a request does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AccessKind {
+    /// It reads.
+    Read,
+    /// It writes.
+    Write,
+    /// It makes the writes durable that have ended.
+    Sync,
+}
+
+/// A request, as [`DiskQueue::with_faults`] shows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Access {
+    /// What it does.
+    pub kind: AccessKind,
+    /// Where in its file.
+    pub at: u64,
+    /// With how many bytes.
+    pub bytes: usize,
+}
+
+type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + Sync;
+
+/// The queue of an [`IoThread`](crate::IoThread). Clones share it, and may be used on any thread.
+///
+/// For files that were opened for direct IO, offsets and lengths must be multiples of the disk's sectors.
+#[derive(Clone)]
+pub struct DiskQueue {
+    urgent: mpsc::UnboundedSender<Request>,
+    others: mpsc::UnboundedSender<Request>,
+    syncs: Arc<Semaphore>,
+    runtime: Handle,
+    pub(crate) metrics: Arc<Metrics>,
+    faults: Option<Arc<Faults>>,
+}
+
+impl fmt::Debug for DiskQueue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiskQueue").finish_non_exhaustive()
+    }
+}
+
+impl DiskQueue {
+    pub(crate) fn new(runtime: Handle) -> (Self, Waiting) {
+        let (urgent, urgent_waiting) = mpsc::unbounded_channel();
+        let (others, others_waiting) = mpsc::unbounded_channel();
+        let queue = Self {
+            urgent,
+            others,
+            syncs: Arc::new(Semaphore::new(SYNCS)),
+            runtime,
+            metrics: Arc::default(),
+            faults: None,
+        };
+        (queue, Waiting { urgent: urgent_waiting, others: others_waiting })
+    }
+
+    /// Returns a handle for tests that asks `faults` before each request. It answers how many bytes to transfer, or fails, or waits.
+    #[must_use]
+    pub fn with_faults<F>(&self, faults: impl Fn(Access) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = io::Result<usize>> + Send + 'static,
+    {
+        Self { faults: Some(Arc::new(move |access| Box::pin(faults(access)))), ..self.clone() }
+    }
+
+    /// The runtime of the IO thread.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Registers the metrics.
+    pub fn register(&self, registry: &mut Registry) {
+        self.metrics.register(registry);
+    }
+
+    /// Reads `bytes` bytes from `at` on.
+    ///
+    /// # Errors
+    /// Those of the disk; `UnexpectedEof` if the file is too short.
+    pub async fn read(&self, file: &Arc<File>, at: u64, bytes: usize) -> io::Result<AlignedBuffer> {
+        self.metrics.reads.inc();
+        let mut into = AlignedBuffer::with_capacity(bytes);
+        while into.as_ref().len() < bytes {
+            let done = into.as_ref().len();
+            let at = at + done as u64;
+            let bytes = self.admit(Access { kind: AccessKind::Read, at, bytes: bytes - done }).await?;
+
+            let count;
+            (count, into) = self.submit(file, at, Operation::Read { into, bytes }).await?;
+            if count == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        self.metrics.read_bytes.inc_by(bytes as u64);
+        Ok(into)
+    }
+
+    /// Writes `data` from `at` on. It is copied first if its memory is not aligned.
+    ///
+    /// # Errors
+    /// Those of the disk. Any part of the data may then be written.
+    pub async fn write(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
+        self.write_all(file, at, data, false).await
+    }
+
+    /// As [`DiskQueue::write`], but the data then survives a power cut. It passes the requests that wait.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn write_durable(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
+        self.write_all(file, at, data, true).await
+    }
+
+    /// Makes all writes to a file durable that have ended.
+    ///
+    /// # Errors
+    /// Those of the disk. The kernel may report them only once.
+    pub async fn sync(&self, file: &Arc<File>) -> io::Result<()> {
+        let _permit = self.syncs.acquire().await;
+        self.metrics.syncs.inc();
+        self.admit(Access { kind: AccessKind::Sync, at: 0, bytes: 0 }).await?;
+        self.submit(file, 0, Operation::Sync).await.map(drop)
+    }
+
+    async fn write_all(
+        &self,
+        file: &Arc<File>,
+        mut at: u64,
+        mut rest: Bytes,
+        is_durable: bool,
+    ) -> io::Result<()> {
+        self.metrics.writes.inc();
+        if !rest.as_ptr().addr().is_multiple_of(ALIGNMENT) {
+            let mut copy = AlignedBuffer::with_capacity(rest.len());
+            copy.extend(&rest);
+            rest = copy.freeze();
+        }
+
+        while !rest.is_empty() {
+            let bytes = self.admit(Access { kind: AccessKind::Write, at, bytes: rest.len() }).await?;
+            let (count, _) =
+                self.submit(file, at, Operation::Write { data: rest.slice(..bytes), is_durable }).await?;
+            if count == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            self.metrics.written_bytes.inc_by(count as u64);
+            rest.advance(count);
+            at += count as u64;
+        }
+        Ok(())
+    }
+
+    async fn admit(&self, access: Access) -> io::Result<usize> {
+        match &self.faults {
+            Some(faults) => faults(access).await.map(|bytes| bytes.min(access.bytes)),
+            None => Ok(access.bytes),
+        }
+    }
+
+    async fn submit(
+        &self,
+        file: &Arc<File>,
+        at: u64,
+        operation: Operation,
+    ) -> io::Result<(usize, AlignedBuffer)> {
+        let is_urgent = matches!(operation, Operation::Write { is_durable: true, .. });
+        let (done, outcome) = oneshot::channel();
+        let lane = if is_urgent { &self.urgent } else { &self.others };
+        // A request that is not taken drops its sender.
+        let _ = lane.send(Request { file: Arc::clone(file), at, operation, done });
+
+        let (result, buffer) = outcome.await.map_err(|_| io::Error::other("the IO thread has stopped"))?;
+        self.metrics.errors.inc_by(result.is_err().into());
+        Ok((result?, buffer))
+    }
+}

@@ -1,0 +1,54 @@
+//! One request to the disk. It owns its file and its memory, so a caller that stops waiting does no harm.
+
+use crate::AlignedBuffer;
+use bytes::Bytes;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use tokio::sync::{mpsc, oneshot};
+
+pub(crate) enum Operation {
+    /// Appends up to `bytes` to the buffer.
+    Read {
+        into: AlignedBuffer,
+        bytes: usize,
+    },
+    Write {
+        data: Bytes,
+        is_durable: bool,
+    },
+    Sync,
+}
+
+pub(crate) struct Request {
+    pub(crate) file: Arc<File>,
+    pub(crate) at: u64,
+    pub(crate) operation: Operation,
+    /// Gets the bytes transferred, and the buffer of a read.
+    pub(crate) done: oneshot::Sender<(io::Result<usize>, AlignedBuffer)>,
+}
+
+/// The requests that wait for an engine. Each has a caller that waits for it, and the callers have limits (`bounded`).
+pub(crate) struct Waiting {
+    /// Durable writes. They are the log's, for which every guest waits, so they pass the others.
+    pub(crate) urgent: mpsc::UnboundedReceiver<Request>,
+    pub(crate) others: mpsc::UnboundedReceiver<Request>,
+}
+
+impl Request {
+    /// Gives the caller the result.
+    ///
+    /// # Safety
+    /// After a read, the kernel must have written as many bytes to the spare memory of its buffer as `result` says.
+    pub(crate) unsafe fn complete(self, result: io::Result<usize>) {
+        let mut buffer = AlignedBuffer::default();
+        if let Operation::Read { into, .. } = self.operation {
+            buffer = into;
+            // SAFETY: the caller's promise.
+            unsafe { buffer.advance(*result.as_ref().unwrap_or(&0)) };
+        }
+
+        // The caller may have stopped waiting.
+        let _ = self.done.send((result, buffer));
+    }
+}
