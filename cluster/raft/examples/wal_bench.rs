@@ -6,13 +6,12 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
-use spline_raft::wal::aligned::AlignedBuffer;
-use spline_raft::wal::disk::{Directory, WriteMode};
+use spline_disk::AlignedBuffer;
 use spline_raft::wal::{Wal, WalConfig, WalDone, WalEntry};
 use spline_raft::{GroupId, LogCommand};
 
@@ -37,11 +36,9 @@ fn main() -> anyhow::Result<()> {
     std::fs::create_dir_all(&base)?;
     println!("{:<34}{:>10}{:>12}{:>12}{:>14}", "", "per s", "p50 us", "p99 us", "cpu us each");
     for _ in 0..ROUNDS {
-        for mode in [WriteMode::DirectSync, WriteMode::DirectDsync] {
-            print(&plain(&base, mode, time)?);
-            for depth in [1, 16, 64] {
-                print(&log(&base, mode, depth, time)?);
-            }
+        print(&plain(&base, time)?);
+        for depth in [1, 16, 64] {
+            print(&log(&base, depth, time)?);
         }
     }
     std::fs::remove_dir_all(&base)?;
@@ -83,7 +80,7 @@ fn cpu() -> anyhow::Result<Duration> {
 
 /// The baseline: one thread writes the payload and one more sector, as the log does, and makes each write
 /// durable.
-fn plain(base: &Path, mode: WriteMode, time: Duration) -> anyhow::Result<Row> {
+fn plain(base: &Path, time: Duration) -> anyhow::Result<Row> {
     const SIZE: u64 = 64 << 20;
     let path = base.join("plain");
     let direct = rustix::fs::OFlags::DIRECT.bits() as i32;
@@ -100,26 +97,20 @@ fn plain(base: &Path, mode: WriteMode, time: Duration) -> anyhow::Result<Row> {
     let (mut times, mut offset) = (Vec::new(), 0);
     while started.0.elapsed() < time {
         let begun = Instant::now();
-        if mode == WriteMode::DirectDsync {
-            let parts = [std::io::IoSlice::new(buffer.as_ref())];
-            rustix::io::pwritev2(&file, &parts, offset, rustix::io::ReadWriteFlags::DSYNC)?;
-        } else {
-            file.write_all_at(buffer.as_ref(), offset)?;
-            file.sync_data()?;
-        }
+        file.write_all_at(buffer.as_ref(), offset)?;
+        file.sync_data()?;
         times.push(begun.elapsed());
         offset = (offset + length) % (SIZE - length) / 512 * 512;
     }
-    let row = row(format!("plain {mode:?}"), started, times);
+    let row = row("plain".to_owned(), started, times);
     std::fs::remove_file(path)?;
     row
 }
 
 /// One thread keeps `depth` appends in flight, each of another group.
-fn log(base: &Path, mode: WriteMode, depth: u64, time: Duration) -> anyhow::Result<Row> {
+fn log(base: &Path, depth: u64, time: Duration) -> anyhow::Result<Row> {
     let path = base.join("log");
-    let disk = Directory::open_with(&path, Some(mode))?;
-    let (wal, _) = Wal::open_on(Arc::new(disk), WalConfig::default(), &mut Registry::default())?;
+    let (wal, _) = Wal::open(&path, WalConfig::default(), &mut Registry::default())?;
     let (sender, receiver) = mpsc::channel();
     let payload = Bytes::from(vec![0x5a; PAYLOAD]);
     let append = |group: u64, index: u64| {
@@ -151,7 +142,7 @@ fn log(base: &Path, mode: WriteMode, depth: u64, time: Duration) -> anyhow::Resu
             flying -= 1;
         }
     }
-    let row = row(format!("log {mode:?} {depth} in flight"), started, times);
+    let row = row(format!("log {depth} in flight"), started, times);
     wal.close();
     std::fs::remove_dir_all(path)?;
     row

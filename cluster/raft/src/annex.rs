@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use crate::command::LogCommand;
 
@@ -25,8 +26,11 @@ pub trait Annex: Send + Sync + 'static {
     fn bulk(&self, command: &LogCommand) -> Option<Range<usize>>;
 
     /// Stores these parts of some commands' payloads, and returns when they are durable. Returns `None` for those that must
-    /// stay in the log, for example because there is no room. Several threads call this at the same time.
-    fn place(&self, parts: &[(&LogCommand, Range<usize>)]) -> Vec<Option<Arc<dyn Bulk>>>;
+    /// stay in the log, for example because there is no room. Several calls run at the same time.
+    fn place<'a>(
+        &'a self,
+        parts: &'a [(&LogCommand, Range<usize>)],
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>>;
 
     /// Finds what a log has named since before the start. `token` is that of [`Bulk::token`].
     fn claim(&self, token: &[u8]) -> Arc<dyn Bulk>;

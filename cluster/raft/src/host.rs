@@ -15,6 +15,7 @@ use openraft::{Config, Raft, SnapshotPolicy};
 use prometheus_client::registry::Registry;
 use spline_types::ClusterLevel;
 use spline_wire::{Frame, FrameSender, Identity};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::annex::Annex;
@@ -77,7 +78,7 @@ pub struct RaftConfig {
     pub election_max: Duration,
     /// A group is checkpointed when its log since the last checkpoint has more bytes than this.
     pub checkpoint_log_bytes: u64,
-    /// The write-ahead log.
+    /// The write-ahead log. If it names an IO thread, the groups run there too.
     pub wal: WalConfig,
     /// The cluster's level, which decides in which versions this host writes.
     pub level: ClusterLevel,
@@ -130,6 +131,8 @@ pub(crate) struct HostState {
     pub(crate) flight: Arc<Flight>,
     pub(crate) throttle: Arc<Throttle>,
     openraft: Arc<Config>,
+    /// Runs the groups and their connections.
+    runtime: Handle,
     members: RwLock<HashMap<GroupId, Arc<Member>>>,
     /// Held while a group is started or removed.
     changing: tokio::sync::Mutex<()>,
@@ -179,7 +182,12 @@ impl HostState {
         node: NodeId,
         machine: Box<dyn StateMachine>,
     ) -> Result<(Raft<TypeConfig, Adapter>, Parts), RaftError> {
-        let log = LogStore::open(self.wal.clone(), id, self.level.clone())?;
+        // It reads the group's last entry from the disk.
+        let (wal, level) = (self.wal.clone(), self.level.clone());
+        let log = tokio::task::spawn_blocking(move || LogStore::open(wal, id, level))
+            .await
+            .map_err(std::io::Error::from)??;
+
         let (alive, machine_gone) = oneshot::channel();
         let started = Arc::new(AtomicBool::new(false));
         let adapter = Adapter::new(id, machine, log.clone(), started.clone(), self.metrics.clone(), alive)?;
@@ -297,6 +305,7 @@ impl RaftHost {
         let (wal, _recovered) = wal.map_err(std::io::Error::other)?;
         let metrics = Arc::new(Metrics::register(metrics));
         let share = places::share(config.wal.queue_bytes);
+        let runtime = config.wal.queue.as_ref().map_or_else(Handle::current, |queue| queue.runtime().clone());
         let state = Arc::new(HostState {
             id: config.host,
             timing,
@@ -310,20 +319,18 @@ impl RaftHost {
             metrics,
             throttle: Arc::new(Throttle::new(config.snapshot_bytes_per_second)),
             openraft,
+            runtime,
             flight: Arc::default(),
             members: RwLock::default(),
             changing: tokio::sync::Mutex::new(()),
         });
-        tokio::spawn(pulse::run(Arc::downgrade(&state)));
+        state.runtime.spawn(pulse::run(Arc::downgrade(&state)));
         Ok(RaftHost(state))
     }
 
     /// From now on, the log leaves large data of commands to `annex`. Must be called before any group is started.
-    ///
-    /// # Errors
-    /// If no thread can be started.
-    pub fn attach(&self, annex: Arc<dyn Annex>) -> Result<(), RaftError> {
-        Ok(self.0.wal.attach(annex).map_err(std::io::Error::other)?)
+    pub fn attach(&self, annex: Arc<dyn Annex>) {
+        self.0.wal.attach(annex);
     }
 
     /// Starts this host's replica `node` of a group.
@@ -336,16 +343,18 @@ impl RaftHost {
         node: NodeId,
         machine: Box<dyn StateMachine>,
     ) -> BoxFuture<'_, Result<Group, RaftError>> {
-        // An `async fn` is compiled in each crate that awaits it, and with it all of openraft.
-        Box::pin(async move {
-            let host = &self.0;
+        let host = self.0.clone();
+        // openraft starts its tasks on the runtime that calls it.
+        let starting = self.0.runtime.spawn(async move {
             let _one = host.changing.lock().await;
             if host.member(id).is_some() {
                 return Err(RaftError::AlreadyStarted(id.0));
             }
             let (raft, parts) = host.start_raft(id, node, machine).await?;
             Ok(host.enter(id, node, Arc::new(raft), parts))
-        })
+        });
+        // An `async fn` is compiled in each crate that awaits it, and with it all of openraft.
+        Box::pin(async move { starting.await.map_err(|error| RaftError::Stopped(error.to_string()))? })
     }
 
     /// Stops the replica and deletes its log. The user deletes what its state machine has stored.

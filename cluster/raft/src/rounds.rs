@@ -166,7 +166,7 @@ async fn gather(round: &mut Vec<Proposal>, queue: &mut mpsc::Receiver<Proposal>,
         return false;
     }
     // The proposals that arrived in the same read of a connection come from tasks that are ready to run by now.
-    tokio::task::yield_now().await;
+    spline_wire::yield_to_ready().await;
     let mut landed = std::pin::pin!(flight.landed());
     while has_room(round) {
         tokio::select! {

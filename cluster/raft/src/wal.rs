@@ -11,7 +11,6 @@
 //!
 //! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of [`WalConfig`]).
 
-pub mod aligned;
 mod cache;
 mod committer;
 pub mod config;
@@ -42,6 +41,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
+use spline_disk::{DiskQueue, Engine, IoThread};
+use tokio::runtime::Handle;
 
 use crate::annex::{Annex, Apart};
 use crate::command::GroupId;
@@ -49,7 +50,6 @@ pub use config::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
 pub use gate::Admitted;
 pub use room::LogRoom;
 
-use aligned::AlignedBuffer;
 use committer::{Committer, Cursor};
 use disk::{Directory, Disk};
 use format::Record;
@@ -69,7 +69,9 @@ pub struct Wal {
 
 struct Open {
     shared: Arc<Shared>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    queue: DiskQueue,
+    /// It ends after the committer.
+    preparer: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Wal {
@@ -96,6 +98,14 @@ impl Wal {
         let mut state = State::new(found.groups, found.segments, config.cache_bytes);
         let left = |cursor: &Cursor| cursor.segment.file.bytes() - cursor.offset;
         state.segments.left = found.cursor.as_ref().map_or(0, left);
+
+        let (queue, own_thread) = match config.queue.clone() {
+            Some(queue) => (queue, None),
+            None => {
+                let thread = IoThread::start("wal-commit", Engine::IoUring).map_err(no_thread)?;
+                (thread.queue().clone(), Some(thread))
+            }
+        };
         let shared = Arc::new(Shared::new(config, metrics, state));
         let committer = Committer {
             shared: shared.clone(),
@@ -103,35 +113,30 @@ impl Wal {
             sequence: found.sequence,
             announced: found.announced,
             cursor: found.cursor,
-            buffer: AlignedBuffer::default(),
-            last: None,
+            queue: queue.clone(),
         };
+        queue.runtime().spawn(committer.run());
+
         let preparer = Preparer { shared: shared.clone(), disk, log, told: Told::default() };
-        let threads = vec![
-            spawn("wal-commit", move || committer.run())?,
-            spawn("wal-prepare", move || preparer.run())?,
-        ];
-        Ok((Wal { open: Arc::new(Open { shared, threads: Mutex::new(threads) }) }, recovered))
+        let preparer = std::thread::Builder::new().name("wal-prepare".into()).spawn(move || {
+            preparer.run();
+            drop(own_thread);
+        });
+        let preparer = Mutex::new(Some(preparer.map_err(no_thread)?));
+        Ok((Wal { open: Arc::new(Open { shared, queue, preparer }) }, recovered))
     }
 
     /// From now on, large data of commands goes to `annex`. Must be called before entries are appended or read. What the log
     /// has named since before the start is claimed.
-    ///
-    /// # Errors
-    /// If no thread can be started.
-    pub fn attach(&self, annex: Arc<dyn Annex>) -> Result<(), WalError> {
+    pub fn attach(&self, annex: Arc<dyn Annex>) {
         let shared = &self.open.shared;
         shared.lock().groups.values().for_each(|group| group.view.claim(&*annex));
         // There is one annex for the log's whole life.
-        if shared.annex.set(annex.clone()).is_err() {
-            return Ok(());
+        if shared.annex.set(annex.clone()).is_ok() {
+            for _ in 0..lobby::TASKS {
+                self.open.queue.runtime().spawn(lobby::run(shared.clone(), annex.clone()));
+            }
         }
-        for _ in 0..lobby::THREADS {
-            let (shared, annex) = (shared.clone(), annex.clone());
-            let thread = spawn("wal-bulk", move || lobby::run(&shared, &*annex))?;
-            self.open.threads.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
-        }
-        Ok(())
     }
 
     /// Queues entries and returns at once. They can be read from then on. `done` gets the outcome of the sync
@@ -305,40 +310,40 @@ impl Wal {
         cause.ok().and_then(|cause| cause.clone()).unwrap_or_default()
     }
 
-    /// Writes everything queued, then stops the threads. Later appends fail. Calling it again does nothing.
+    /// Writes everything queued, and waits for that. Later appends fail. Calling it again does nothing. Blocks.
     pub fn close(&self) {
-        self.open.close();
+        self.open.begin_closing();
+        self.open.join();
     }
 }
 
 impl Open {
-    fn close(&self) {
+    fn begin_closing(&self) {
         let mut state = self.shared.lock();
         state.closing = true;
         self.shared.queued(state);
         self.shared.chores.notify_one();
-        self.shared.bulk.notify_all();
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
-        // The last handle may be dropped by a `WalDone` on the committer's own thread, which can not wait for
-        // itself to end.
-        if threads.iter().any(|thread| thread.thread().id() == std::thread::current().id()) {
-            return;
-        }
-        for thread in threads {
-            if thread.join().is_err() {
-                tracing::error!("a write-ahead log thread panicked");
-            }
+        self.shared.bulk.notify_waiters();
+    }
+
+    fn join(&self) {
+        let preparer = self.preparer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if preparer.is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("a write-ahead log thread panicked");
         }
     }
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.close();
+        self.begin_closing();
+        // The last handle may be dropped on the committer's own thread, which can not wait for it.
+        if !Handle::try_current().is_ok_and(|current| current.id() == self.queue.runtime().id()) {
+            self.join();
+        }
     }
 }
 
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, WalError> {
-    let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(body);
-    spawned.map_err(|source| WalError::Io { action: "start thread", path: name.into(), source })
+fn no_thread(source: io::Error) -> WalError {
+    WalError::Io { action: "start thread", path: "wal".into(), source }
 }

@@ -117,6 +117,16 @@ impl Caller {
         self.0.addr
     }
 
+    /// Whether there is a connection.
+    pub fn is_up(&self) -> bool {
+        self.0.current().is_some()
+    }
+
+    /// Whether no attempt to connect has ended yet.
+    pub fn is_new(&self) -> bool {
+        matches!(*self.0.state(), State::Idle)
+    }
+
     /// Connects now, if there is no connection, so that the next call need not wait. That call also reports a failure.
     pub async fn connect(&self, deadline: Instant) {
         if self.0.current().is_none() {

@@ -10,7 +10,7 @@ use crate::frame::{Frame, HEADER_BYTES, Head, Kind, crc32c};
 use crate::greeting::{Greeting, Identity, REASON_BYTES_MAX};
 use crate::outbox::{Closed, Outbox, TrySendError, WeakOutbox};
 use crate::version::{self, PREFACE_BYTES, Version};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_trust::{Role, Stream, Trust};
 use spline_types::Level;
 use std::io;
@@ -383,12 +383,23 @@ impl FrameReceiver {
             let payload = self.buffer.split_to(head.payload_bytes).freeze();
             return finish(head, meta, payload).map(Buffered::Frame);
         }
-        let mut payload = BytesMut::with_capacity(head.payload_bytes);
+        let mut payload = ending_on_a_page(head.payload_bytes);
         payload.extend_from_slice(&self.buffer);
         self.buffer.clear();
         self.partial = Some(Partial { head, meta, payload });
         Ok(Buffered::Partial)
     }
+}
+
+/// Returns an empty buffer whose first `bytes` end at a multiple of 4096. The data of writes stands last in a payload, so a chunkserver
+/// can pass it to direct IO without a copy.
+fn ending_on_a_page(bytes: usize) -> BytesMut {
+    const PAGE: usize = 4096;
+    let mut buffer = BytesMut::with_capacity(bytes + PAGE);
+    let padding = buffer.as_ptr().wrapping_add(bytes).align_offset(PAGE);
+    buffer.resize(padding, 0);
+    buffer.advance(padding);
+    buffer
 }
 
 enum Buffered {

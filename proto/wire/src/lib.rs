@@ -22,6 +22,7 @@ pub mod outbox;
 pub mod version;
 
 mod error;
+mod scheduling;
 
 pub use access::Door;
 pub use call::{CallError, Caller};
@@ -30,3 +31,4 @@ pub use error::WireError;
 pub use frame::{Frame, Kind};
 pub use greeting::{Greeting, Identity, Party};
 pub use outbox::{Closed, TrySendError};
+pub use scheduling::yield_to_ready;

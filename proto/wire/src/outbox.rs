@@ -264,7 +264,7 @@ impl Shared {
             }
             work.await;
             // Lets other tasks run first: their messages then go into the same system call.
-            tokio::task::yield_now().await;
+            crate::yield_to_ready().await;
         }
     }
 }

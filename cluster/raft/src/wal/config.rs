@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use spline_disk::DiskQueue;
 use spline_types::ClusterLevel;
 use tokio::sync::oneshot;
 
@@ -49,6 +50,8 @@ pub struct WalConfig {
     pub retry: Duration,
     /// The cluster's level, which decides in which versions segments are written.
     pub level: ClusterLevel,
+    /// The queue of the IO thread that writes the log. Without one, the log starts a thread of its own.
+    pub queue: Option<DiskQueue>,
 }
 
 impl Default for WalConfig {
@@ -63,6 +66,7 @@ impl Default for WalConfig {
             batch_bytes: 4 << 20,
             retry: Duration::from_secs(1),
             level: ClusterLevel::default(),
+            queue: None,
         }
     }
 }
@@ -196,7 +200,7 @@ pub struct WalEntry {
 
 /// How to report that a record is durable, or why it never will be.
 ///
-/// This happens on the log's committing thread, so it must only pass the result on (send, wake).
+/// This happens on the log's IO thread, so it must only pass the result on (send, wake).
 #[derive(Default)]
 pub enum WalDone {
     /// Nobody waits.

@@ -4,16 +4,16 @@
 //! simulated disk. Knows no format.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags};
-use rustix::io::ReadWriteFlags;
+use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_process::shortage::Shortage;
 
-use super::aligned::AlignedBuffer;
 use super::config::WalError;
 use super::format::SECTOR;
 
@@ -43,20 +43,26 @@ pub trait DiskFile: Send + Sync + 'static {
     fn bytes(&self) -> u64;
     /// Fills `buffer` with the bytes from `offset` on. It is an error if the file is too short.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Writes all of `bytes` at `offset`. When this returns they survive a power cut.
+    /// Writes all of `bytes` at `offset`. When this returns they survive a power cut. Blocks.
     fn write_durable(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// As [`DiskFile::write_durable`], for the IO thread. A disk in memory needs no queue.
+    fn submit_durable<'a>(
+        &'a self,
+        _: &'a DiskQueue,
+        bytes: AlignedBuffer,
+        offset: u64,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move { self.write_durable(bytes.as_ref(), offset) })
+    }
 }
 
-/// How data reaches the disk and becomes durable.
+/// How data reaches the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteMode {
-    /// O_DIRECT, and one write with RWF_DSYNC.
-    DirectDsync,
-    /// O_DIRECT, and a write followed by fdatasync.
-    DirectSync,
-    /// A write through the page cache followed by fdatasync, for filesystems that refuse direct IO of 512
-    /// bytes.
-    BufferedSync,
+    /// With O_DIRECT.
+    Direct,
+    /// Through the page cache, for filesystems and disks that refuse direct IO of 512 bytes.
+    Buffered,
 }
 
 /// A real directory, locked so that no second process can open it.
@@ -98,7 +104,7 @@ impl Directory {
     fn options(&self) -> OpenOptions {
         let mut options = OpenOptions::new();
         options.read(true).write(true);
-        if self.mode != WriteMode::BufferedSync {
+        if self.mode != WriteMode::Buffered {
             options.custom_flags(OFlags::DIRECT.bits() as i32);
         }
         options
@@ -120,18 +126,18 @@ fn probe(path: &Path) -> io::Result<WriteMode> {
     match tried {
         Ok(()) => {
             std::fs::remove_file(path)?;
-            Ok(WriteMode::DirectSync)
+            Ok(WriteMode::Direct)
         }
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::INVAL.raw_os_error()) => {
             tracing::warn!(path = %path.display(), "direct io refused, using the page cache");
             let _ = std::fs::remove_file(path);
-            Ok(WriteMode::BufferedSync)
+            Ok(WriteMode::Buffered)
         }
         // A full disk says nothing about direct IO. The existing segments can still be used, so assume that it
         // works.
         Err(error) if is_full(&error) => {
             let _ = std::fs::remove_file(path);
-            Ok(WriteMode::DirectSync)
+            Ok(WriteMode::Direct)
         }
         Err(error) => Err(error),
     }
@@ -146,8 +152,9 @@ impl Disk for Directory {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.options().open(self.path.join(name))?;
+        spline_disk::wait_for_writes(&file);
         let bytes = file.metadata()?.len();
-        Ok(Arc::new(DirectoryFile { file, bytes, mode: self.mode }))
+        Ok(Arc::new(DirectoryFile { file: Arc::new(file), bytes }))
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
@@ -164,7 +171,7 @@ impl Disk for Directory {
             let _ = std::fs::remove_file(&path);
             return Err(error);
         }
-        Ok(Arc::new(DirectoryFile { file, bytes, mode: self.mode }))
+        Ok(Arc::new(DirectoryFile { file: Arc::new(file), bytes }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -190,9 +197,8 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
 }
 
 struct DirectoryFile {
-    file: File,
+    file: Arc<File>,
     bytes: u64,
-    mode: WriteMode,
 }
 
 impl DiskFile for DirectoryFile {
@@ -205,20 +211,16 @@ impl DiskFile for DirectoryFile {
     }
 
     fn write_durable(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self.mode != WriteMode::DirectDsync {
-            self.file.write_all_at(bytes, offset)?;
-            return self.file.sync_data();
-        }
-        let mut done = 0;
-        while done < bytes.len() {
-            let rest = [IoSlice::new(&bytes[done..])];
-            match rustix::io::pwritev2(&self.file, &rest, offset + done as u64, ReadWriteFlags::DSYNC) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => done += written,
-                Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
+        self.file.write_all_at(bytes, offset)?;
+        self.file.sync_data()
+    }
+
+    fn submit_durable<'a>(
+        &'a self,
+        queue: &'a DiskQueue,
+        bytes: AlignedBuffer,
+        offset: u64,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(queue.write_durable(&self.file, offset, bytes.freeze()))
     }
 }

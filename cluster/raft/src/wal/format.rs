@@ -14,10 +14,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use spline_types::{Level, Versions};
 
-use super::aligned::AlignedBuffer;
 use super::config::WalEntry;
 use crate::annex::Apart;
 use crate::command::{GroupId, LogCommand};
+use spline_disk::AlignedBuffer;
 
 /// Unit of writing, in bytes. No two batches share a sector, so a torn write never damages an acknowledged
 /// batch.

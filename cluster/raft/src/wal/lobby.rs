@@ -1,28 +1,28 @@
-//! Records that wait until large data is durable outside of the log, and the threads that store it.
+//! Records that wait until large data is durable outside of the log, and the tasks that store it.
 //!
 //! Called by the log's state, which sends each record through here. Knows the annex, no file.
 //!
 //! Records of one group stay in order: behind an entry that waits, the group's later records wait too. Other groups' records do
-//! not. Several threads store data at the same time, because each waits for the disk to empty its cache.
+//! not. Several tasks store data at the same time, because each waits for the disk to empty its cache.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::queue::Op;
 use super::state::Shared;
 use crate::annex::Annex;
 use crate::command::{GroupId, LogCommand};
 
-/// Threads that store data.
-pub(super) const THREADS: usize = 3;
-/// Bytes that a thread stores at once, or one larger entry. One sync covers them.
+/// Tasks that store data.
+pub(super) const TASKS: usize = 3;
+/// Bytes that a task stores at once, or one larger entry. One sync covers them.
 const BYTES_AT_ONCE: usize = 4 << 20;
 
 /// The waiting records.
 #[derive(Default)]
 pub(super) struct Lobby {
     groups: HashMap<GroupId, VecDeque<Op>>,
-    /// Commands whose data no thread has taken yet.
+    /// Commands whose data no task has taken yet.
     commands: VecDeque<(GroupId, LogCommand)>,
     bytes: u64,
 }
@@ -45,7 +45,7 @@ impl Lobby {
         None
     }
 
-    /// Whether there is data that no thread has taken yet.
+    /// Whether there is data that no task has taken yet.
     pub(super) fn has_work(&self) -> bool {
         !self.commands.is_empty()
     }
@@ -83,30 +83,37 @@ impl Lobby {
 }
 
 /// Stores data until the log is closed and nothing waits any more, or the log has failed.
-pub(super) fn run(shared: &Arc<Shared>, annex: &dyn Annex) {
-    let mut state = shared.lock();
+pub(super) async fn run(shared: Arc<Shared>, annex: Arc<dyn Annex>) {
     loop {
-        let work = state.lobby.take_work();
+        // Made before the check, so that the end of the log is not missed.
+        let more = shared.bulk.notified();
+        let (work, is_over) = {
+            let mut state = shared.lock();
+            (state.lobby.take_work(), state.closing || state.failure.is_some())
+        };
         if work.is_empty() {
-            if state.closing || state.failure.is_some() {
+            if is_over {
                 return;
             }
-            state = shared.bulk.wait(state).unwrap_or_else(PoisonError::into_inner);
+            more.await;
             continue;
         }
-        drop(state);
+        if shared.lock().lobby.has_work() {
+            shared.bulk.notify_one();
+        }
+
         let parts: Vec<_> =
             work.iter().filter_map(|(_, command)| Some((command, command.apart.range()?.clone()))).collect();
-        for ((command, _), stored) in parts.iter().zip(annex.place(&parts)) {
+        for ((command, _), stored) in parts.iter().zip(annex.place(&parts).await) {
             command.apart.settle(stored);
         }
-        state = shared.lock();
+
+        let mut state = shared.lock();
         for (group, _) in &work {
             for op in state.lobby.leave(*group) {
                 state.queue.push(op);
             }
         }
         shared.queued(state);
-        state = shared.lock();
     }
 }

@@ -87,7 +87,7 @@ pub(super) enum Pick {
     Batch(Vec<Op>),
     /// Continue in the next segment, then pick again.
     Roll,
-    /// Pick again at once. Other threads may take the lock in between.
+    /// Pick again at once. Others may take the lock in between.
     Again,
     /// Wait: the queue is empty, or nothing in it fits.
     Nothing,
@@ -128,11 +128,6 @@ impl Queue {
     pub(super) fn push(&mut self, op: Op) {
         self.bytes += op.length;
         self.ops.push_back(op);
-    }
-
-    /// Records waiting.
-    pub(super) fn records(&self) -> usize {
-        self.aside.ops.len() + self.ops.len()
     }
 
     /// Bytes waiting.
@@ -340,7 +335,7 @@ mod tests {
         // Records that were checked once are not checked again.
         queue.push(op(1, Record::Purge(8, state.clone())));
         assert_eq!(taken(queue.pick(Room { bytes: 3584, ..FULL })), [(1, Record::Purge(8, state))]);
-        assert_eq!(queue.records() as u64, entries);
+        assert_eq!((queue.aside.ops.len() + queue.ops.len()) as u64, entries);
         let again = taken(queue.pick(Room { bytes: 1 << 20, reserve: 0, batch: 1 << 20, ..FULL }));
         let is_in_order = |(index, (_, record)): (u64, &(u32, Record))| matches!(record, Record::Entry(entry) if entry.index == 10 + index);
         assert!(again.len() > 200 && (0..).zip(&again).all(is_in_order));

@@ -4,7 +4,6 @@
 
 use std::io;
 
-use super::aligned::AlignedBuffer;
 use super::config::WalEntry;
 use super::format::{RawRecord, Record, SECTOR};
 use super::group::Location;
@@ -12,6 +11,7 @@ use super::segments::Segment;
 use super::state::Found;
 use crate::annex::Apart;
 use crate::command::GroupId;
+use spline_disk::AlignedBuffer;
 
 /// Most bytes of one disk read, unless a single record is larger.
 const READ_LIMIT: u64 = 1 << 20;

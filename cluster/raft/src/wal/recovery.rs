@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::aligned::AlignedBuffer;
 use super::committer::Cursor;
 use super::config::{WalConfig, WalError};
 use super::disk::{Disk, DiskFile};
@@ -25,6 +24,7 @@ use super::group::{Group, Location, Slot};
 use super::segments::{Segment, Segments, file_number};
 use crate::annex::Apart;
 use crate::command::GroupId;
+use spline_disk::AlignedBuffer;
 
 /// What recovery found.
 pub(super) struct Recovery {

@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::sync::Notify;
+
 use super::cache::{Line, TailCache};
 use super::config::{WalConfig, WalDone, WalEntry};
 use super::format::{Record, entry_length};
@@ -24,15 +26,15 @@ use super::segments::{Segment, Segments};
 use crate::annex::{Annex, Apart};
 use crate::command::GroupId;
 
-/// State shared by the handles and the two threads.
+/// State shared by the handles, the committer and the preparer.
 pub(super) struct Shared {
     pub(super) config: WalConfig,
     pub(super) metrics: Metrics,
     state: Mutex<State>,
     /// Notified when there may be something to write.
-    pub(super) work: Condvar,
+    pub(super) work: Notify,
     /// Notified when there may be bulk to store outside of the log.
-    pub(super) bulk: Condvar,
+    pub(super) bulk: Notify,
     /// Notified when there may be a segment to prepare.
     pub(super) chores: Condvar,
     pub(super) spare: AtomicBool,
@@ -52,8 +54,8 @@ impl Shared {
             config,
             metrics,
             state: Mutex::new(state),
-            work: Condvar::new(),
-            bulk: Condvar::new(),
+            work: Notify::new(),
+            bulk: Notify::new(),
             chores: Condvar::new(),
             spare: AtomicBool::new(true),
             gate: Arc::default(),
@@ -134,7 +136,7 @@ pub(super) struct State {
     pub(super) oldest: u64,
     /// Set while the committer waits; cleared by the thread that wakes it.
     pub(super) committer_sleeps: bool,
-    /// No more records are accepted. The threads end when the queue is written.
+    /// No more records are accepted. The committer ends when the queue is written.
     pub(super) closing: bool,
     /// The committer will write nothing more.
     pub(super) committer_ended: bool,

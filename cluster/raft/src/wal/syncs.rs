@@ -33,10 +33,10 @@ impl SyncTimer {
     }
 
     /// Runs `sync`, which writes `bytes`. Returns its result and its time.
-    pub(super) fn time<T>(&self, bytes: usize, sync: impl FnOnce() -> T) -> (T, Duration) {
+    pub(super) async fn time<T>(&self, bytes: usize, sync: impl Future<Output = T>) -> (T, Duration) {
         let started = Instant::now();
         self.lock().running_since = Some(started);
-        let (result, took) = (sync(), started.elapsed());
+        let (result, took) = (sync.await, started.elapsed());
         let mut syncs = self.lock();
         syncs.running_since = None;
         syncs.count += 1;
@@ -75,10 +75,10 @@ impl EncodeMetric for SyncTimer {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_sync_is_seen_while_it_runs_and_counted_once() {
+    #[tokio::test]
+    async fn a_sync_is_seen_while_it_runs_and_counted_once() {
         let timer = SyncTimer::default();
-        let (meanwhile, took) = timer.time(512, || [timer.take(), timer.take()]);
+        let (meanwhile, took) = timer.time(512, async { [timer.take(), timer.take()] }).await;
         assert!(meanwhile.iter().all(|syncs| syncs.count == 0 && syncs.running_since.is_some()));
         assert_eq!(
             timer.take(),

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use spline_raft::wal::{Recovered, Wal, WalConfig, WalError};
 use spline_raft::{Annex, Bulk, LogCommand};
 
@@ -71,7 +72,10 @@ impl Annex for SimAnnex {
         (bytes >= LEAST).then(|| 300..bytes - 200)
     }
 
-    fn place(&self, parts: &[(&LogCommand, Range<usize>)]) -> Vec<Option<Arc<dyn Bulk>>> {
+    fn place<'a>(
+        &'a self,
+        parts: &'a [(&LogCommand, Range<usize>)],
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>> {
         let place = |(command, range): &(&LogCommand, Range<usize>)| {
             let number = self.next.fetch_add(1, Ordering::SeqCst);
             let name = format!("bulk-{number}");
@@ -80,7 +84,7 @@ impl Annex for SimAnnex {
                 !number.is_multiple_of(7) && self.disk.store(&name, &command.payload[range.clone()]);
             is_stored.then(|| self.stored(name))
         };
-        parts.iter().map(place).collect()
+        Box::pin(std::future::ready(parts.iter().map(place).collect()))
     }
 
     fn claim(&self, token: &[u8]) -> Arc<dyn Bulk> {
@@ -97,7 +101,7 @@ pub(crate) fn open_apart(disk: &SimDisk, config: WalConfig) -> Result<(Wal, Reco
     let next = names.iter().filter_map(|name| name.strip_prefix("bulk-")?.parse::<u64>().ok()).max();
     let next = AtomicU64::new(next.map_or(1, |next| next + 1));
     let annex = Arc::new(SimAnnex { disk: disk.clone(), next, claimed: Mutex::default() });
-    wal.attach(annex.clone()).unwrap();
+    wal.attach(annex.clone());
     let claimed = annex.claimed.lock().unwrap();
     names.iter().filter(|name| !claimed.contains(*name)).for_each(|name| disk.forget(name));
     drop(claimed);

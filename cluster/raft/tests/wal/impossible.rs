@@ -3,7 +3,7 @@
 
 use crate::sim::{Image, SimDisk, config, open};
 use bytes::Bytes;
-use spline_raft::wal::aligned::AlignedBuffer;
+use spline_disk::AlignedBuffer;
 use spline_raft::wal::format::{
     BatchHeader, NUMBER_MAX, Record, SEGMENT_HEADER, SegmentHeader, finish_batch, start_batch,
 };

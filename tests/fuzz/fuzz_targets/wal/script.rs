@@ -6,7 +6,7 @@ use super::SEGMENT_BYTES;
 use super::memory::Image;
 use bytes::Bytes;
 use spline_raft::wal::WalEntry;
-use spline_raft::wal::aligned::AlignedBuffer;
+use spline_disk::AlignedBuffer;
 use spline_raft::wal::format::{
     BATCH_HEADER, BatchHeader, NUMBER_MAX, Record, SECTOR, SEGMENT_HEADER, SegmentHeader, finish_batch,
     start_batch,

@@ -1,0 +1,17 @@
+//! Lets tasks gather their work within one turn of the event loop.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+/// Lets the tasks run that are ready now. tokio's `yield_now` also polls all sockets, which is a system call.
+pub async fn yield_to_ready() {
+    let mut has_yielded = false;
+    let requeue = poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    });
+    requeue.await;
+}
