@@ -15,14 +15,17 @@ use crate::metrics::Metrics;
 use crate::store::checksum;
 use crate::store::map::{PART_BLOCKS, Slot};
 use crate::store::slab::SLOT_BYTES;
-use crate::store::{Patience, Slabs, block_io};
+use crate::store::{Slabs, SlotIo};
 use bytes::{Buf, BufMut, Bytes};
+use futures_util::future::{BoxFuture, join_all};
+use spline_disk::AlignedBuffer;
 use spline_raft::{Annex, Bulk, LogCommand};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{ChunkId, ChunkIndex, ChunkOp, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -34,7 +37,7 @@ const TRAILS_MAX: usize = 1024;
 
 /// Stores the data of large writes in slots.
 pub struct LargeWrites {
-    slabs: Arc<Slabs>,
+    io: Arc<SlotIo>,
     metrics: Arc<Metrics>,
     /// For some chunks, the part after the last large write, and the slot after it.
     trails: Mutex<HashMap<ChunkId, (usize, Slot)>>,
@@ -65,15 +68,15 @@ impl Drop for Parts {
 
 impl LargeWrites {
     /// Makes the store of large writes on these slabs.
-    pub fn new(slabs: &Arc<Slabs>, metrics: &Arc<Metrics>) -> Self {
-        Self { slabs: Arc::clone(slabs), metrics: Arc::clone(metrics), trails: Mutex::default() }
+    pub fn new(io: &Arc<SlotIo>, metrics: &Arc<Metrics>) -> Self {
+        Self { io: Arc::clone(io), metrics: Arc::clone(metrics), trails: Mutex::default() }
     }
 
     /// Takes slots for parts of a chunk, if possible neighbours that follow the last large write.
     fn take_slots(&self, chunk: ChunkId, first: usize, count: usize) -> Option<Vec<Slot>> {
         let mut trails = self.trails.lock().expect("no panic under the lock");
         let wanted = trails.get(&chunk).filter(|(part, _)| *part == first).map(|(_, slot)| *slot);
-        let slots = self.slabs.take_for_log(wanted, first, count)?;
+        let slots = self.io.slabs.take_for_log(wanted, first, count)?;
         if trails.len() >= TRAILS_MAX {
             trails.clear();
         }
@@ -91,25 +94,30 @@ impl Annex for LargeWrites {
         whole_parts(command).map(|(_, range, _)| range)
     }
 
-    fn place(&self, parts: &[(&LogCommand, Range<usize>)]) -> Vec<Option<Arc<dyn Bulk>>> {
+    fn place<'a>(
+        &'a self,
+        parts: &'a [(&LogCommand, Range<usize>)],
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>> {
         let take = |(command, range): &(&LogCommand, Range<usize>)| {
             let (chunk, _, first) = whole_parts(command)?;
             let slots = self.take_slots(chunk, first, range.len() / PART)?;
             let first_block = first as u32 * PART_BLOCKS;
             let blocks = (first_block..).zip(command.payload[range.clone()].chunks_exact(BLOCK));
             let sums = blocks.map(|(block, bytes)| checksum::of_block(chunk, block, bytes)).collect();
-            let slabs = Arc::clone(&self.slabs);
+            let slabs = Arc::clone(&self.io.slabs);
             Some(Parts { slabs, chunk, first, slots, sums, is_ended: AtomicBool::default() })
         };
         let mut placed: Vec<Option<Parts>> = parts.iter().map(take).collect();
-        self.write(&mut placed, parts);
-        let bytes: usize = placed.iter().flatten().map(|parts| parts.slots.len() * PART).sum();
-        self.metrics.written_once.inc_by(bytes as u64);
-        placed.into_iter().map(|parts| parts.map(|parts| Arc::new(parts) as Arc<dyn Bulk>)).collect()
+        Box::pin(async move {
+            self.write(&mut placed, parts).await;
+            let bytes: usize = placed.iter().flatten().map(|parts| parts.slots.len() * PART).sum();
+            self.metrics.written_once.inc_by(bytes as u64);
+            placed.into_iter().map(|parts| parts.map(|parts| Arc::new(parts) as Arc<dyn Bulk>)).collect()
+        })
     }
 
     fn claim(&self, token: &[u8]) -> Arc<dyn Bulk> {
-        let slabs = Arc::clone(&self.slabs);
+        let slabs = Arc::clone(&self.io.slabs);
         // A token that can not be read names no slots, and its entry can not be read either.
         let parts = decode(token, &slabs).unwrap_or_else(|why| {
             tracing::error!(why, "log names data that can not be found");
@@ -123,34 +131,35 @@ impl Annex for LargeWrites {
                 is_ended: AtomicBool::default(),
             }
         });
-        self.slabs.claim_for_log(&parts.slots);
+        self.io.slabs.claim_for_log(&parts.slots);
         Arc::new(parts)
     }
 }
 
 impl LargeWrites {
     /// Writes the data of all parts. Where that fails, the data stays in the log.
-    fn write(&self, placed: &mut [Option<Parts>], commands: &[(&LogCommand, Range<usize>)]) {
+    async fn write(&self, placed: &mut [Option<Parts>], commands: &[(&LogCommand, Range<usize>)]) {
         // One sync covers all writes to a slab.
         let mut slabs = BTreeMap::new();
         for (owner, (parts, (command, range))) in placed.iter().zip(commands).enumerate() {
             let Some(parts) = parts else { continue };
-            let mut data = &command.payload[range.clone()];
+            let mut data = command.payload.slice(range.clone());
             for run in parts.slots.chunk_by(|slot, next| next.0 == slot.0 + 1) {
-                let (bytes, rest) = data.split_at(run.len() * PART);
-                data = rest;
-                let slab = self.slabs.find(run[0]).expect("a slab with names stays");
+                let bytes = data.split_to(run.len() * PART);
+                let slab = self.io.slabs.find(run[0]).expect("a slab with names stays");
                 let (_, runs, owners) =
                     slabs.entry(slab.first).or_insert_with(|| (slab, Vec::new(), Vec::new()));
                 runs.push((run[0], bytes));
                 owners.push(owner);
             }
         }
-        for (slab, runs, owners) in slabs.into_values() {
-            if let Err(error) = self.slabs.write_durably(&slab, &runs) {
+
+        let writes = Vec::from_iter(slabs.values().map(|(slab, runs, _)| self.io.write_slots(slab, runs)));
+        for (written, (.., owners)) in join_all(writes).await.into_iter().zip(slabs.into_values()) {
+            if let Err(error) = written {
                 tracing::error!(%error, "a large write failed, its data goes to the log");
                 for parts in owners.into_iter().filter_map(|owner| placed[owner].take()) {
-                    self.slabs.give_up(&parts.slots);
+                    self.io.slabs.give_up(&parts.slots);
                 }
             }
         }
@@ -171,17 +180,20 @@ impl Bulk for Parts {
     }
 
     fn read(&self) -> io::Result<Bytes> {
-        let mut data = vec![0; self.slots.len() * PART];
-        for (slot, part) in self.slots.iter().zip(data.chunks_exact_mut(PART)) {
-            let slab = self.slabs.find(*slot).ok_or_else(damaged)?;
-            let file = self.slabs.file(&slab, Patience::Blocking).map_err(io::Error::from)?;
-            block_io::read(&file, part, slab.data_at(*slot), Patience::Blocking).map_err(io::Error::from)?;
+        let mut data = AlignedBuffer::zeroed(self.slots.len() * PART);
+        let mut rest = data.as_mut();
+        for run in self.slots.chunk_by(|slot, next| next.0 == slot.0 + 1) {
+            let slab = self.slabs.find(run[0]).ok_or_else(damaged)?;
+            let into = rest.split_off_mut(..run.len() * PART).expect("there is a part for each slot");
+            self.slabs.open_file(&slab)?.read_exact_at(into, slab.data_at(run[0]))?;
         }
+
+        let data = data.freeze();
         let first = self.first as u32 * PART_BLOCKS;
         let mut blocks = (first..).zip(data.chunks_exact(BLOCK)).zip(&self.sums);
         let is_sound =
             blocks.all(|((block, bytes), sum)| checksum::of_block(self.chunk, block, bytes) == *sum);
-        if is_sound && !data.is_empty() { Ok(data.into()) } else { Err(damaged()) }
+        if is_sound && !data.is_empty() { Ok(data) } else { Err(damaged()) }
     }
 
     fn is_there(&self) -> bool {

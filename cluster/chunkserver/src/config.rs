@@ -4,6 +4,8 @@
 //! Used by `main.rs`, and by programs that run a chunkserver in their own process. Must not know: how settings
 //! are used.
 
+use crate::memory::Memory;
+use crate::store::slot_io::CACHE_BYTES_MIN;
 use anyhow::{Error, ensure};
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration, size};
@@ -24,6 +26,10 @@ const CHECKPOINT_LOG_MIN: u64 = 64 << 10;
 const SPARE_CHUNKS_MAX: u64 = 1024;
 /// Longest silence before an election. Guests' writes wait that long.
 const ELECTION_MAX_MS: u64 = 3_600_000;
+/// Checksums take a 1024th of their data. The default cache has a seventh more, for their bookkeeping and for blocks.
+const DISK_PER_CACHE: u64 = 896;
+/// It takes at most this part of the memory, because a host may have a dozen chunkservers.
+const MEMORY_PER_CACHE: u64 = 16;
 /// Smallest file of the log: twice the largest entry, which writes a whole chunk.
 const LOG_SEGMENT_MIN: u64 = 2 * CHUNK_BYTES as u64;
 /// Largest file of the log that the log's format can address.
@@ -56,7 +62,13 @@ pub struct Config {
     pub metrics_listen: String,
     /// Chunks for which space is kept ready, so that a first write need not wait for the filesystem.
     pub spare_chunks: u32,
-    /// Chunks whose checksums are kept in memory (16 KiB each).
+    /// Memory for checksums first and for blocks of snapshots second, such as `2G`; `0`: enough for the checksums of the whole disk, but
+    /// at most a sixteenth of the machine's memory, and half of this process's limit.
+    #[serde(deserialize_with = "size::text")]
+    pub cache: String,
+    /// Whether disk IO uses io_uring where the host allows it. Otherwise it uses a small pool of threads.
+    pub io_uring: bool,
+    /// Files of single chunks that are kept open, in a data directory of level 0.
     pub open_chunks: u32,
     /// How often a leader sends heartbeats to its followers, milliseconds.
     #[serde(deserialize_with = "duration::in_millis")]
@@ -96,6 +108,8 @@ impl Default for Config {
             capacity: "0".into(),
             metrics_listen: String::new(),
             spare_chunks: 8,
+            cache: "0".into(),
+            io_uring: true,
             open_chunks: 2048,
             raft_heartbeat_ms: 250,
             election_min_ms: 600,
@@ -135,6 +149,7 @@ impl Config {
         if rate > 0 {
             within("snapshot_rate", rate, SNAPSHOT_RATE_MIN, u64::MAX)?;
         }
+        self.cache(0, Memory::default())?;
         within("checkpoint_log", self.checkpoint_log()?, CHECKPOINT_LOG_MIN, u64::MAX)?;
         within("spare_chunks", self.spare_chunks.into(), 0, SPARE_CHUNKS_MAX)?;
         within("election_max_ms", self.election_max_ms, 1, ELECTION_MAX_MS)?;
@@ -180,6 +195,18 @@ impl Config {
     /// If it is not a size.
     pub fn capacity(&self) -> anyhow::Result<u64> {
         size("capacity", &self.capacity)
+    }
+
+    /// Returns the bytes of memory for the caches, on a disk and a machine of these sizes.
+    ///
+    /// # Errors
+    /// If it is not a size, or too small.
+    pub fn cache(&self, disk_bytes: u64, memory: Memory) -> anyhow::Result<u64> {
+        let most = (memory.machine / MEMORY_PER_CACHE).min(memory.limit.map_or(u64::MAX, |limit| limit / 2));
+        match size("cache", &self.cache)? {
+            0 => Ok((disk_bytes / DISK_PER_CACHE).min(most).max(CACHE_BYTES_MIN)),
+            bytes => within("cache", bytes, CACHE_BYTES_MIN, u64::MAX).map(|()| bytes),
+        }
     }
 
     /// Returns how many bytes of log a copyset may have after its last checkpoint.
@@ -261,6 +288,17 @@ mod tests {
     }
 
     #[test]
+    fn the_default_cache_follows_disk_and_memory() {
+        let mib = |gib: u64, limit| {
+            Config::default().cache(gib << 30, Memory { machine: 64 << 30, limit }).expect("valid") >> 20
+        };
+        assert_eq!(
+            [mib(1, None), mib(1024, None), mib(16_384, None), mib(16_384, Some(2 << 30))],
+            [32, 1170, 4096, 1024]
+        );
+    }
+
+    #[test]
     fn what_is_wrong_is_named_before_anything_happens() {
         let refused = |change: fn(&mut Config), key: &str| {
             let mut config = Config::default();
@@ -278,6 +316,7 @@ mod tests {
         refused(|c| c.log_segment = "4M".into(), "log_segment");
         refused(|c| c.snapshot_rate = "fast".into(), "snapshot_rate");
         refused(|c| c.capacity = "2".into(), "capacity");
+        refused(|c| c.cache = "31M".into(), "cache");
         refused(|c| c.checkpoint_log = "0".into(), "checkpoint_log");
         refused(|c| c.snapshot_rate = "100".into(), "snapshot_rate");
         refused(|c| c.spare_chunks = u32::MAX, "spare_chunks");

@@ -13,8 +13,7 @@ use crate::fence::FenceTable;
 use crate::mend::{self, Hashes, Progress, Unmended};
 use crate::state_machine::Shared;
 use crate::store::map::Parts;
-use crate::store::threads::may_wait;
-use crate::store::{MapId, Patience, Reservation, StoreError};
+use crate::store::{MapId, Reservation, StoreError};
 use crate::successor::Asked;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -28,8 +27,6 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Most requests of one copyset at once; more are refused as overloaded. Enough for two volumes.
 const INFLIGHT_REQUESTS: usize = 2048;
-/// Larger reads do not run on the runtime's threads, because copying them out of the page cache takes too long.
-const INLINE_READ_BYTES: u32 = 128 << 10;
 /// How often a read starts again because its lease ended meanwhile. Then it is refused.
 const READ_TRIES: usize = 3;
 /// Most damaged blocks that one read mends. Beyond that, another replica should serve it.
@@ -189,8 +186,7 @@ impl Copyset {
                 Ok(Outcome::Data(hashes.map_err(fault_of_store)?.encode()))
             }
             ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == mend::ASK_DIGEST => {
-                let looked = self
-                    .look(mend::peeked(&command))
+                let looked = Box::pin(self.look(mend::peeked(&command)))
                     .await
                     .ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
                 Ok(Outcome::Data(looked.encode()))
@@ -212,9 +208,7 @@ impl Copyset {
 
     /// As [`mend::Peek::here`].
     pub async fn look(&self, chunk: MapId) -> Option<mend::Peek> {
-        let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
-        let looked = tokio::task::spawn_blocking(move || mend::Peek::here(&shared, &group, chunk)).await;
-        looked.ok().flatten()
+        mend::Peek::here(&self.shared, &self.group, chunk).await
     }
 
     /// As [`Hashes::here`].
@@ -276,23 +270,21 @@ impl Copyset {
     async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
         self.check_view(&command)?;
         let only_covers = command.op == ChunkOp::Fill && payload.is_empty();
-        let _room = if only_covers { None } else { self.reserve(&command).await? };
+        let _room = if only_covers { None } else { self.reserve(&command)? };
+        // What it has to read is read before it is logged, so that no other write waits for that.
+        let misses = self.shared.misses(&command);
+        if !misses.is_empty() {
+            Box::pin(self.shared.read_ahead(misses)).await;
+        }
         self.propose(Command::Chunk(command), payload).await.map(|()| Outcome::Done)
     }
 
     /// Reserves space for the parts of the chunk that the command writes for the first time or must copy; `None` if there are none.
     /// This happens before the command is logged, because every replica must carry out a logged entry.
-    async fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
+    fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
         let store = &self.shared.store;
-        let command = *command;
         let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
-        let missing = match store.missing(&command, now, Patience::Inline) {
-            Err(StoreError::WouldBlock) => {
-                self.blocking(move |shared| shared.store.missing(&command, now, Patience::Blocking)).await
-            }
-            missing => missing,
-        };
-        let missing = missing.map_err(fault_of_store)?;
+        let missing = store.missing(command, now);
         let slots = missing.lasting + missing.passing;
         if slots == 0 {
             return Ok(None);
@@ -300,7 +292,7 @@ impl Copyset {
         if missing.lasting > 0 && self.has_full_member() {
             return Err(Fault::NoSpace);
         }
-        match may_wait(|| store.disk().slabs.reserve(slots)) {
+        match store.disk().slabs.reserve(slots) {
             // Soon the parts can be written in place.
             Err(StoreError::Short(_)) if missing.lasting == 0 => {
                 Err(Fault::Unavailable(Unavailable::Overloaded))
@@ -351,38 +343,17 @@ impl Copyset {
 
     /// Reads from this replica. Damaged blocks are mended from the peers.
     async fn read_mending(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
-        let mut outcome = self.read_here(command).await;
+        let mut outcome = viewing::answer(&self.shared.store, &command).await;
         for _ in 0..MENDS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
             match Box::pin(self.mend(chunk, block)).await {
-                Ok(()) => outcome = self.read_here(command).await,
+                Ok(()) => outcome = Box::pin(viewing::answer(&self.shared.store, &command)).await,
                 // A replica that lags could not lead in place of this one, and the data may not be lost.
                 Err(Unmended::NotYet) => return Ok(Err(Fault::Unavailable(Unavailable::Overloaded))),
                 Err(Unmended::NoSource) => break,
             }
         }
         outcome
-    }
-
-    async fn read_here(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
-        let is_short = command.op != ChunkOp::Status && command.range.length() <= INLINE_READ_BYTES;
-        if is_short || command.op == ChunkOp::Cover {
-            match may_wait(|| viewing::answer(&self.shared.store, &command, Patience::Inline)) {
-                Err(StoreError::WouldBlock) => {}
-                read => return read,
-            }
-        }
-        self.blocking(move |shared| viewing::answer(&shared.store, &command, Patience::Blocking)).await
-    }
-
-    /// Runs work that may wait for the disk on another thread, because all requests of a connection share this task.
-    async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Shared) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, StoreError> {
-        let shared = Arc::clone(&self.shared);
-        let joined = tokio::task::spawn_blocking(move || work(&shared)).await;
-        joined.unwrap_or_else(|error| Err(StoreError::Io(std::io::Error::other(error))))
     }
 
     /// Returns the fault of a failed read. A damaged block is not served from here. A replica that was not
@@ -473,9 +444,9 @@ pub fn host_of(id: ChunkserverId) -> HostId {
 fn fault_of_store(error: StoreError) -> Fault {
     match error {
         StoreError::Short(shortage) if shortage.is_room() => Fault::NoSpace,
-        StoreError::Short(_) | StoreError::WouldBlock => Fault::Unavailable(Unavailable::Overloaded),
+        StoreError::Short(_) | StoreError::Busy => Fault::Unavailable(Unavailable::Overloaded),
         StoreError::Corrupt { .. } => Fault::Corrupt,
-        StoreError::Io(_) => Fault::Internal,
+        StoreError::Missed(_) | StoreError::Io(_) => Fault::Internal,
     }
 }
 

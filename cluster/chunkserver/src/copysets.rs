@@ -9,13 +9,13 @@
 
 pub(crate) mod places;
 
+use crate::blocking::blocking;
 use crate::copyset::{Copyset, ServerState, node_of};
 use crate::metrics::Metrics;
 use crate::state_machine::meta::{FILE_NAME, Meta};
 use crate::state_machine::{CopysetMachine, Found, Shared};
 use crate::store::Disk;
 use crate::store::map::Slot;
-use crate::store::threads::will_wait;
 use anyhow::Context;
 use places::Places;
 use spline_raft::{GroupId, RaftError, RaftHost};
@@ -94,7 +94,7 @@ impl Copysets {
     /// # Errors
     /// If the directory can not be read.
     pub fn claim_slots(&self) -> anyhow::Result<()> {
-        let Places { replicas, gone } = self.places()?;
+        let Places { replicas, gone } = Places::read(&self.dir)?;
         *self.gone() = gone;
         let mut all_known = true;
         for (id, number) in replicas.into_iter().filter(|(id, number)| !self.is_gone(*id, *number)) {
@@ -102,7 +102,7 @@ impl Copysets {
             if !dir.join(FILE_NAME).exists() {
                 continue;
             }
-            match will_wait(|| Found::load(&self.disk, id, &dir)) {
+            match Found::load(&self.disk, id, &dir) {
                 Ok(found) => {
                     self.found.lock().expect("no panic under the lock").insert((id, number), found);
                 }
@@ -123,7 +123,7 @@ impl Copysets {
     /// # Errors
     /// If the directory can not be read or written.
     pub async fn start_found(&self) -> anyhow::Result<()> {
-        let replicas = self.places()?.replicas;
+        let replicas = self.places().await?.replicas;
         let newest: BTreeMap<CopysetId, u32> =
             replicas.iter().copied().filter(|(id, number)| !self.is_gone(*id, *number)).collect();
         for id in self.host.logged().into_iter().map(|group| CopysetId::new(group.0)) {
@@ -135,7 +135,7 @@ impl Copysets {
         for (id, number) in replicas {
             let replica = ReplicaId::new(self.id, number);
             if newest.get(&id) != Some(&number) {
-                will_wait(|| self.clear_leftovers(id, replica))?;
+                self.clear_leftovers(id, replica).await?;
             } else if let Err(error) = self.start(id, replica).await {
                 tracing::error!(copyset = %id, number, error = format!("{error:#}"), "replica could not be started");
             }
@@ -170,16 +170,18 @@ impl Copysets {
     pub async fn create(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<Arc<Copyset>> {
         if let Some(before) = replica.number().checked_sub(1) {
             self.forget(id, before).await?;
-            for (_, number) in self.places()?.replicas.into_iter().filter(|(other, _)| *other == id) {
-                will_wait(|| self.clear_leftovers(id, ReplicaId::new(self.id, number)))?;
+            for (_, number) in self.places().await?.replicas.into_iter().filter(|(other, _)| *other == id) {
+                self.clear_leftovers(id, ReplicaId::new(self.id, number)).await?;
             }
         }
         let dir = self.path(id, replica);
-        will_wait(|| {
+        let (parent, level) = (self.dir.clone(), self.disk.level.get());
+        let create = move || {
             fs::create_dir_all(&dir)?;
-            Meta::default().save(&dir, id, self.disk.level.get())?;
-            File::open(&self.dir)?.sync_all()
-        })?;
+            Meta::default().save(&dir, id, level)?;
+            File::open(parent)?.sync_all()
+        };
+        blocking(create).await?;
         self.start(id, replica).await
     }
 
@@ -188,18 +190,19 @@ impl Copysets {
     /// # Errors
     /// If the disk fails.
     pub async fn forget(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
-        self.bury(id, number)?;
+        self.bury(id, number).await?;
         let is_newer = |(other, newer): &(CopysetId, u32)| *other == id && *newer > number;
-        if self.host.has_log(GroupId(id.get())) && !self.places()?.replicas.iter().any(is_newer) {
+        if self.host.has_log(GroupId(id.get())) && !self.places().await?.replicas.iter().any(is_newer) {
             self.host.remove_group(GroupId(id.get())).await?;
         }
         Ok(())
     }
 
-    fn bury(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
+    async fn bury(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
         let before = self.gone().get(&id).copied();
         if before.is_none_or(|before| before < number) {
-            will_wait(|| places::bury(&self.dir, id, number, before))?;
+            let dir = self.dir.clone();
+            blocking(move || places::bury(&dir, id, number, before)).await?;
             self.gone().insert(id, number);
         }
         Ok(())
@@ -213,12 +216,12 @@ impl Copysets {
         let Some(copyset) = self.get(id) else { return Ok(()) };
         let replica = ReplicaId::from_raw(copyset.group().node().0);
         // If the process dies after this, the next start completes the removal.
-        self.bury(id, replica.number())?;
+        self.bury(id, replica.number()).await?;
         self.running.write().expect("no panic under the lock").remove(&id);
         copyset.shared().stop.cancel();
         self.host.remove_group(GroupId(id.get())).await?;
-        will_wait(|| self.clear_leftovers(id, replica))?;
-        will_wait(|| copyset.shared().destroy())?;
+        self.clear_leftovers(id, replica).await?;
+        copyset.shared().destroy().await?;
         Ok(())
     }
 
@@ -251,15 +254,17 @@ impl Copysets {
             return Ok(());
         }
         // With neither a log nor a position, it would look like a new replica at the next start.
-        if !is_replaced && will_wait(|| Meta::load(&self.path(id, replica), id))?.position.is_some() {
+        let dir = self.path(id, replica);
+        if !is_replaced && blocking(move || Meta::load(&dir, id)).await?.position.is_some() {
             return Ok(self.host.remove_group(group).await?);
         }
         self.forget(id, replica.number()).await?;
-        will_wait(|| self.clear_leftovers(id, replica))
+        self.clear_leftovers(id, replica).await
     }
 
-    fn places(&self) -> std::io::Result<Places> {
-        will_wait(|| Places::read(&self.dir))
+    async fn places(&self) -> io::Result<Places> {
+        let dir = self.dir.clone();
+        blocking(move || Places::read(&dir)).await
     }
 
     fn gone(&self) -> MutexGuard<'_, BTreeMap<CopysetId, u32>> {
@@ -305,13 +310,16 @@ impl Copysets {
             if self.host.has_log(GroupId(id.get())) {
                 self.forget(id, replica.number()).await?;
             }
-            will_wait(|| self.clear_leftovers(id, replica))?;
+            self.clear_leftovers(id, replica).await?;
             anyhow::bail!("replica was being removed, its last files are deleted now: copyset={id}");
         }
         let known = self.found.lock().expect("no panic under the lock").remove(&(id, replica.number()));
         let found = match known {
             Some(found) => found,
-            None => will_wait(|| Found::load(&self.disk, id, &dir))?,
+            None => {
+                let (disk, dir) = (Arc::clone(&self.disk), dir.clone());
+                blocking(move || Found::load(&disk, id, &dir)).await?
+            }
         };
         let key = (id, replica.number());
         self.idle().insert(key, found.slots());
@@ -341,14 +349,19 @@ impl Copysets {
     }
 
     /// Deletes the files of a removed replica. When this returns, that is durable.
-    fn clear_leftovers(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<()> {
-        let dir = self.path(id, replica);
-        let removed = fs::remove_dir_all(&dir).and_then(|()| File::open(&self.dir)?.sync_all());
-        removed.with_context(|| format!("could not remove path={}", dir.display()))?;
+    async fn clear_leftovers(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<()> {
+        let (dir, parent) = (self.path(id, replica), self.dir.clone());
+        let removed =
+            blocking(move || fs::remove_dir_all(dir).and_then(|()| File::open(parent)?.sync_all())).await;
+        removed.with_context(|| format!("could not remove path={}", self.path(id, replica).display()))?;
+
         self.disk.slabs.end_names(self.idle().remove(&(id, replica.number())).unwrap_or_default());
         self.unlogged.lock().expect("no panic under the lock").remove(&(id, replica));
         let retired = self.retired.lock().expect("no panic under the lock").remove(&(id, replica));
-        Ok(retired.map_or(Ok(()), |shared| shared.destroy())?)
+        if let Some(shared) = retired {
+            shared.destroy().await?;
+        }
+        Ok(())
     }
 
     fn idle(&self) -> MutexGuard<'_, BTreeMap<(CopysetId, u32), Vec<Slot>>> {
@@ -366,5 +379,5 @@ impl Copysets {
 /// # Errors
 /// If the directory can not be read.
 pub fn are_there(dir: &Path, host: &RaftHost) -> std::io::Result<bool> {
-    Ok(!will_wait(|| Places::read(dir))?.replicas.is_empty() || host.logged().is_empty())
+    Ok(!Places::read(dir)?.replicas.is_empty() || host.logged().is_empty())
 }

@@ -11,12 +11,12 @@ pub mod transport;
 mod unit;
 pub mod usage;
 
+use crate::blocking::blocking;
 use crate::command::Command;
 use crate::copyset::{Copyset, ServerState, chunkserver_of, node_of};
 use crate::copysets::{Copysets, Standing};
 use crate::metrics::Metrics;
 use crate::scrub::Scrub;
-use crate::store::threads::will_wait;
 use crate::strangers::Strangers;
 use book::{Place, Revision, resolve, save};
 use bytes::Bytes;
@@ -201,7 +201,7 @@ impl Heartbeat {
         let chunks = |bytes: u64| i64::try_from(bytes / u64::from(CHUNK_BYTES)).unwrap_or(i64::MAX);
         self.metrics.pool_files.set(chunks(usage.free));
         self.metrics.chunk_files.set(chunks(usage.used));
-        self.metrics.open_chunks.set(count(disk.cached_chunks()));
+        self.metrics.open_chunks.set(count(disk.io.cached_chunks()));
         self.metrics.full.set(i64::from(full));
         self.metrics.level.set(disk.level.get().get().into());
         Report {
@@ -241,7 +241,8 @@ impl Heartbeat {
             memory.assignments = orders.assignments.into();
         }
         if (is_older || orders.digests.book != had.book) && orders.book != memory.book {
-            let book = will_wait(|| resolve(&orders.book));
+            let places = orders.book.clone();
+            let book = tokio::task::spawn_blocking(move || resolve(&places)).await.unwrap_or_default();
             self.server.book.store(Arc::new(book.clone()));
             self.copysets.host().set_addresses(book);
             memory.book = orders.book;
@@ -257,7 +258,8 @@ impl Heartbeat {
         };
         if !memory.kept.is_some_and(is_kept) {
             let newest = orders.level.max(level.get());
-            match will_wait(|| save(&self.data_dir, seen, newest, &memory.book)) {
+            let (dir, book) = (self.data_dir.clone(), memory.book.clone());
+            match blocking(move || save(&dir, seen, newest, &book)).await {
                 Ok(()) => {
                     if newest > level.get() {
                         tracing::info!(level = %newest, "the cluster has a new level");

@@ -6,10 +6,13 @@
 //! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`rights`] → [`copysets`] →
 //! [`copyset`] (early refusal, proposals, leased reads, [`mend`], [`successor`]) → [`command`] (the logged
 //! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`identity`],
-//! [`takeover`], [`scrub`], [`witness`], [`activity`], [`config`], [`metrics`].
+//! [`takeover`], [`scrub`], [`witness`], [`activity`], [`watchdog`], [`config`], [`metrics`].
+//!
+//! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts the server.
 
 pub mod activity;
 pub mod annex;
+pub mod blocking;
 pub mod command;
 pub mod config;
 pub mod copyset;
@@ -17,6 +20,7 @@ pub mod copysets;
 pub mod fence;
 pub mod heartbeat;
 pub mod identity;
+pub mod memory;
 pub mod mend;
 pub mod metrics;
 pub mod open_files;
@@ -28,6 +32,7 @@ pub mod store;
 pub mod strangers;
 pub mod successor;
 pub mod takeover;
+pub mod watchdog;
 pub mod witness;
 
 pub use config::Config;
@@ -45,6 +50,7 @@ use metrics::Metrics;
 use prometheus_client::registry::Registry;
 use scrub::Scrub;
 use service::Service;
+use spline_disk::{DiskQueue, Engine, IoThread};
 use spline_raft::wal::WalError;
 use spline_raft::{LogRoom, RaftConfig, RaftError, RaftHost, WalConfig};
 use spline_rpc::hosts;
@@ -55,8 +61,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use store::slabs::{Claim, Limits};
-use store::threads::will_wait;
-use store::{Disk, Slabs};
+use store::{Disk, Slabs, SlotIo};
 use strangers::Strangers;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -74,6 +79,7 @@ pub struct Chunkserver {
     copysets: Arc<Copysets>,
     stop: CancellationToken,
     tasks: TaskTracker,
+    io: IoThread,
     /// Unlocks the data directory when everything else has stopped.
     _data: DataDir,
 }
@@ -95,8 +101,14 @@ impl Chunkserver {
         let open_chunks = open_files::chunks(config.open_chunks)?;
         let mut data = DataDir::open(&config.data_dir)?;
         let listen = config.listen()?;
-        let listener =
-            TcpListener::bind(listen).await.with_context(|| format!("could not listen on {listen}"))?;
+        let engine = if config.io_uring { Engine::IoUring } else { Engine::Threads };
+        let io = IoThread::start("io", engine).context("could not start the IO thread")?;
+        let queue = io.queue();
+        queue.register(registry);
+
+        // A socket belongs to the runtime on which it is made.
+        let listener = queue.runtime().spawn(TcpListener::bind(listen)).await?;
+        let listener = listener.with_context(|| format!("could not listen on {listen}"))?;
         let address = listener.local_addr()?;
         let advertise = config.advertise(address)?;
         let Told { seen, level, book } =
@@ -108,19 +120,19 @@ impl Chunkserver {
         )?;
         let mut mds = MdsClient::new(config.mds.clone(), &data.identity.cluster_id, seen, &config.data_dir);
 
-        let (id, host) = open_log(&config, &mut data, &level, advertise, &mut mds, registry).await?;
+        let (id, host) = open_log(&config, queue, &mut data, &level, advertise, &mut mds, registry).await?;
         host.set_addresses(book.clone());
         let metrics = Arc::new(Metrics::register(registry));
-        will_wait(|| prepare(&config, &mut data, &host, level.get()))?;
-        let disk = open_disk(&config, &metrics, host.log_room(), open_chunks, level.clone())?;
-        host.attach(Arc::new(LargeWrites::new(&disk.slabs, &metrics)))?;
+        prepare(&config, &mut data, &host, level.get())?;
+        let disk = open_disk(&config, queue, &metrics, host.log_room(), open_chunks, level.clone())?;
+        host.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
         let activity = activity::Activity::new(id, host.log_room(), Arc::clone(&disk), &metrics, registry);
         let identity = identity_of(&data);
         let server = Arc::new(ServerState::new(host.clone(), identity.clone()));
         server.book.store(Arc::new(book));
         let dir = config.data_dir.join("copysets");
         let copysets = Copysets::new(host, disk, Arc::clone(&server), Arc::clone(&metrics), dir, id);
-        will_wait(|| copysets.claim_slots())?;
+        copysets.claim_slots()?;
         copysets.start_found().await?;
         let copysets = Arc::new(copysets);
 
@@ -142,7 +154,9 @@ impl Chunkserver {
             stop: stop.clone(),
             tasks: tasks.clone(),
         };
-        tasks.spawn(Arc::new(service).run(listener));
+        tasks.spawn_on(Arc::new(service).run(listener), queue.runtime());
+        let watchdog = watchdog::watch(queue.runtime().clone(), metrics.stalled.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(watchdog));
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
         tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
         let witness = witness::Witness {
@@ -168,7 +182,7 @@ impl Chunkserver {
         };
         tasks.spawn(heartbeat.run(mds));
         tracing::info!(chunkserver = %id, %address, "chunkserver serves");
-        Ok(Self { address, id, copysets, stop, tasks, _data: data })
+        Ok(Self { address, id, copysets, stop, tasks, io, _data: data })
     }
 
     /// Returns the address of the wire listener.
@@ -199,7 +213,14 @@ impl Chunkserver {
             tracing::warn!(tasks = self.tasks.len(), "stopping although requests still run");
         }
         self.copysets.host().shutdown().await;
-        will_wait(|| self.copysets.disk().slabs.stop());
+
+        let (slabs, io) = (Arc::clone(&self.copysets.disk().slabs), self.io);
+        // A panic in there has been reported already.
+        let _ = tokio::task::spawn_blocking(move || {
+            slabs.stop();
+            drop(io);
+        })
+        .await;
     }
 }
 
@@ -222,6 +243,7 @@ fn leads_here(told: SocketAddr, before: Option<&SocketAddr>) -> anyhow::Result<(
 /// promises. The whole directory is then set aside, and a new one starts under a new id, which the peers fill.
 async fn open_log(
     config: &Config,
+    queue: &DiskQueue,
     data: &mut DataDir,
     level: &ClusterLevel,
     address: SocketAddr,
@@ -229,7 +251,7 @@ async fn open_log(
     registry: &mut Registry,
 ) -> anyhow::Result<(ChunkserverId, RaftHost)> {
     let id = register(config, data, level, address, mds).await?;
-    match RaftHost::open(raft_config(config, id, data, level)?, registry).await {
+    match RaftHost::open(raft_config(config, queue, id, data, level)?, registry).await {
         Ok(host) => return Ok((id, host)),
         Err(error) if is_corrupt(&error) => {
             let to = data.quarantine()?;
@@ -239,7 +261,7 @@ async fn open_log(
         Err(error) => return Err(error).context("could not open the log"),
     }
     let id = register(config, data, level, address, mds).await?;
-    let host = RaftHost::open(raft_config(config, id, data, level)?, registry)
+    let host = RaftHost::open(raft_config(config, queue, id, data, level)?, registry)
         .await
         .context("could not open a new log")?;
     Ok((id, host))
@@ -316,6 +338,7 @@ fn identity_of(data: &DataDir) -> Identity {
 
 fn raft_config(
     config: &Config,
+    queue: &DiskQueue,
     id: ChunkserverId,
     data: &DataDir,
     level: &ClusterLevel,
@@ -327,7 +350,10 @@ fn raft_config(
         election_max: Duration::from_millis(config.election_max_ms),
         checkpoint_log_bytes: config.checkpoint_log()?,
         snapshot_bytes_per_second: config.snapshot_rate()?,
-        wal: WalConfig::on_disk_of(store::slabs::disk_bytes(&dir)?, config.log_segment()?),
+        wal: WalConfig {
+            queue: Some(queue.clone()),
+            ..WalConfig::on_disk_of(store::slabs::disk_bytes(&dir)?, config.log_segment()?)
+        },
         identity: identity_of(data),
         level: level.clone(),
         ..RaftConfig::new(dir, host_of(id))
@@ -336,6 +362,7 @@ fn raft_config(
 
 fn open_disk(
     config: &Config,
+    queue: &DiskQueue,
     metrics: &Metrics,
     log: LogRoom,
     open_chunks: usize,
@@ -347,7 +374,9 @@ fn open_disk(
         Limits { spare_chunks: config.spare_chunks, capacity: config.capacity()?, files: open_chunks };
     let slabs = Slabs::open(&dir, limits, level.clone(), claim);
     let slabs = slabs.with_context(|| format!("could not open the slabs: path={}", dir.display()))?;
-    Ok(Disk::new(slabs, open_chunks, metrics.checksum_errors.clone(), level))
+
+    let cache = config.cache(store::slabs::disk_bytes(&dir)?, memory::Memory::of_this_process())?;
+    Ok(Disk::new(SlotIo::start(slabs, queue.clone(), cache), metrics.checksum_errors.clone(), level))
 }
 
 /// Brings a directory of an older version to this one.

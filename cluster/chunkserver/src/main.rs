@@ -90,7 +90,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         policy_file: Some(config.data_dir.join(POLICY_FILE)),
         local_tls: config.local_tls,
     })?);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    // For what is not on the IO path. The chunkserver starts a thread for that.
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(2).build()?;
     let mut registry = Registry::default();
     let scrapers = config.metrics_listen()?.map(metrics::listen).transpose()?;
     let stop = {
@@ -127,6 +129,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     if runtime.block_on(async { tokio::time::timeout(END_LIMIT, shutdown).await }).is_err() {
         tracing::warn!("the disk does not respond, ending without a complete shutdown");
     }
-    runtime.shutdown_background();
+    // Dropping its tasks would wait for the IO thread.
+    std::mem::forget(runtime);
     anyhow::bail!(why)
 }

@@ -23,7 +23,8 @@ pub use hashes::Hashes;
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
 use crate::store::checksum::crc32c;
-use crate::store::{Chunk, MapId, Patience, StoreError, Visit};
+use crate::store::map::{PARTS, parts_of};
+use crate::store::{Chunk, MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -85,10 +86,13 @@ pub struct Peek {
 pub const ASK_DIGEST: u32 = 1;
 
 impl Peek {
-    /// Looks at a chunk of this replica. `None` if its content is not known. Blocks.
-    pub fn here(shared: &Shared, group: &Group, id: MapId) -> Option<Self> {
+    /// Looks at a chunk of this replica. `None` if its content is not known.
+    pub async fn here(shared: &Shared, group: &Group, id: MapId) -> Option<Self> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let digest = shared.store.visit(id).map_or(Some(0), |chunk| digest_of(&chunk))?;
+        let digest = match shared.store.visit(id) {
+            Some(chunk) => digest_of(&chunk).await?,
+            None => 0,
+        };
         let begun = Progress::of(shared, &group.status()).begun;
         Some(Self { progress: Progress { applied, begun }, digest })
     }
@@ -108,11 +112,11 @@ impl Peek {
     }
 }
 
-fn digest_of(chunk: &Chunk) -> Option<u64> {
+async fn digest_of(chunk: &Chunk) -> Option<u64> {
     let map = chunk.map();
     let cover: Vec<_> =
         map.history.cover.iter().flat_map(|cover| cover.0).flat_map(u64::to_le_bytes).collect();
-    Some(chunk.content_digest().ok()?? ^ u64::from(crc32c(&cover)))
+    Some(chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&cover)))
 }
 
 /// The map that a peek means. The era of a snapshot's view is the one until which the map is kept.
@@ -127,8 +131,8 @@ pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
 pub async fn read(shared: &Arc<Shared>, key: MapId, range: ChunkRange) -> Result<Option<Bytes>, StoreError> {
     let is_there = || !key.is_kept() || shared.store.has(key);
     let was_there = is_there();
-    let data = within(shared, move |shared| shared.store.read(key, range, Patience::Blocking)).await?;
-    Ok((was_there && is_there()).then(|| data.into()))
+    let data = shared.store.read(key, range).await?;
+    Ok((was_there && is_there()).then_some(data))
 }
 
 /// Asks a peer for the content of a chunk. `None` if it does not answer, or is an older build.
@@ -185,7 +189,7 @@ pub async fn mend(
 ) -> Result<(), Unmended> {
     let _turn =
         tokio::time::timeout(TURN_LIMIT, shared.mending.lock()).await.map_err(|_| Unmended::NotYet)?;
-    let Some(chunk) = shared.store.visit(id).map(Arc::new) else { return Ok(()) };
+    let Some(chunk) = shared.store.get(id) else { return Ok(()) };
 
     let damage = Damage { shared, group, chunk, block };
     damage.mend(server).await.unwrap_or_else(|error| {
@@ -235,8 +239,7 @@ pub fn is_replayed(shared: &Shared, group: &Group) -> bool {
 async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: MapId) -> bool {
     let pieces = (0..CHUNK_BYTES).step_by(PIECE_BYTES as usize);
     for range in pieces.filter_map(|at| ChunkRange::new(at, PIECE_BYTES)) {
-        let read = move |shared: &Shared| shared.store.read(id, range, Patience::Blocking).map(drop);
-        while let Err(error) = within(shared, read).await {
+        while let Err(error) = shared.store.read(id, range).await {
             let StoreError::Corrupt { block, .. } = error else { return false };
             if mend(shared, group, server, id, block).await.is_err() {
                 return false;
@@ -250,7 +253,7 @@ async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, i
 struct Damage<'a> {
     shared: &'a Arc<Shared>,
     group: &'a Group,
-    chunk: Arc<Visit>,
+    chunk: Arc<Chunk>,
     block: u32,
 }
 
@@ -258,11 +261,8 @@ impl Damage<'_> {
     /// Asks all peers at once, so that one that lags or hangs delays nothing.
     async fn mend(&self, server: &ServerState) -> Result<Result<(), Unmended>, StoreError> {
         let block = self.block;
-        let watch = move |_: &Shared, chunk: &Chunk| {
-            chunk.watch(block);
-            chunk.is_unknown(block)
-        };
-        let is_unknown = self.on_chunk(watch).await?;
+        self.chunk.watch(block);
+        let is_unknown = self.chunk.is_unknown(block).await?;
         let begun = self.progress().begun;
 
         let peers = self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
@@ -287,12 +287,7 @@ impl Damage<'_> {
         }
 
         // A guest may have written or discarded it meanwhile.
-        let is_sound = move |_: &Shared, chunk: &Chunk| {
-            let range = ChunkRange::new(block * CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES);
-            let is_read = range.is_some_and(|range| chunk.read(range, Patience::Blocking).is_ok());
-            Ok(is_read && chunk.verify(block..block + 1)?.is_empty())
-        };
-        Ok(if self.on_chunk(is_sound).await? { Ok(()) } else { Err(why) })
+        Ok(if self.chunk.verify(block..block + 1).await?.is_empty() { Ok(()) } else { Err(why) })
     }
 
     /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it `is_unknown`: the first block, and the bytes.
@@ -317,27 +312,15 @@ impl Damage<'_> {
 
     /// Writes what a peer has sent. Returns how many blocks were mended, or 0 if the damaged one is not among them.
     async fn store(&self, first: u32, bytes: Bytes, is_unknown: bool) -> Result<usize, StoreError> {
-        let block = self.block;
-        self.on_chunk(move |shared, chunk| {
-            if !is_unknown {
-                return chunk.mend(block, &bytes).map(usize::from);
-            }
-            let filled = fill_sharing(shared, chunk, first, &bytes)?;
-            Ok(if chunk.is_unknown(block)? { 0 } else { filled.max(1) })
-        })
-        .await
+        if !is_unknown {
+            return self.chunk.mend(self.block, &bytes).await.map(usize::from);
+        }
+        let filled = fill_sharing(self.shared, &self.chunk, first, &bytes).await?;
+        Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { filled.max(1) })
     }
 
     fn progress(&self) -> Progress {
         Progress::of(self.shared, &self.group.status())
-    }
-
-    async fn on_chunk<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Shared, &Chunk) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, StoreError> {
-        let chunk = Arc::clone(&self.chunk);
-        within(self.shared, move |shared| work(shared, &chunk)).await
     }
 }
 
@@ -356,18 +339,31 @@ async fn catch_up<F: Future<Output = Option<Progress>>>(
     Ok(())
 }
 
-/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns how many. Blocks.
-fn fill_sharing(shared: &Shared, chunk: &Chunk, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
+/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns how many.
+async fn fill_sharing(
+    shared: &Shared,
+    chunk: &Chunk,
+    first: u32,
+    bytes: &Bytes,
+) -> Result<usize, StoreError> {
     let mut others = shared.store.keys_of(chunk.id());
     others.retain(|key| *key != chunk.key());
     // Maps are filled from the oldest on, and most have most in common with the one before.
     others.sort_by_key(|key| (*key > chunk.key(), std::cmp::Reverse(*key)));
+
     let mut filled = 0;
-    for other in others.into_iter().filter_map(|key| shared.store.visit(key)) {
-        let _still = shared.store.still();
-        filled += chunk.share_equal(&other, first, bytes)?;
+    let blocks = first..first + bytes.len() as u32 / CHUNK_BLOCK_BYTES;
+    for key in others {
+        let Some(other) = shared.store.get(key) else { continue };
+        for part in parts_of(&blocks).take_while(|part| *part < PARTS) {
+            let share = || {
+                let _still = shared.store.still();
+                chunk.share_equal(&other, part, first, bytes)
+            };
+            filled += shared.store.disk().io.retry(share).await?;
+        }
     }
-    Ok(filled + shared.store.fill_unknown(chunk, first, bytes)?)
+    Ok(filled + shared.store.fill_unknown(chunk, first, bytes).await?)
 }
 
 /// Sends a peek to a peer, and returns the answer.
@@ -396,14 +392,4 @@ async fn call(
     let frame = called.await.ok().and_then(Result::ok).ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
     Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
     Ok(frame.into_payload())
-}
-
-/// Runs `work` on a thread that may block.
-async fn within<T: Send + 'static>(
-    shared: &Arc<Shared>,
-    work: impl FnOnce(&Shared) -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, StoreError> {
-    let shared = Arc::clone(shared);
-    let joined = tokio::task::spawn_blocking(move || work(&shared)).await;
-    joined.unwrap_or_else(|error| Err(StoreError::Io(std::io::Error::other(error))))
 }

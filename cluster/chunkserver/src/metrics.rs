@@ -12,6 +12,7 @@ use prometheus_client::registry::Registry;
 use spline_process::metrics::latency_histogram;
 use spline_types::{ChunkOp, Fault};
 use std::fmt::{self, Write};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 /// Labels of the counters of requests.
@@ -83,6 +84,8 @@ pub struct Metrics {
     pub heartbeat_failures: Counter,
     /// Connections that were refused because they were meant for another server.
     pub strangers: Counter,
+    /// Seconds for which the IO thread has not answered.
+    pub stalled: Gauge<f64, AtomicU64>,
     /// The cluster's level.
     pub level: Gauge,
 }
@@ -115,6 +118,7 @@ impl Metrics {
             full: Gauge::default(),
             heartbeat_failures: Counter::default(),
             strangers: Counter::default(),
+            stalled: Gauge::default(),
             level: Gauge::default(),
         };
         let registry = registry.sub_registry_with_prefix("spline_chunkserver");
@@ -163,6 +167,11 @@ impl Metrics {
         let _ = (
             [true, false].map(|is_tls| m.frames(is_tls)),
             [Denial::WrongRole, Denial::ForeignGroup].map(|why| m.denied(why)),
+        );
+        registry.register(
+            "stalled_seconds",
+            "time for which the IO thread has not answered",
+            m.stalled.clone(),
         );
         registry.register("cluster_level", "the cluster's level", m.level.clone());
         metrics

@@ -16,7 +16,7 @@ use crate::copyset::Copyset;
 use crate::copysets::Copysets;
 use crate::metrics::Metrics;
 use crate::store::map::{PARTS, Parts, parts_of};
-use crate::store::{MapId, StoreError, Visit};
+use crate::store::{Chunk, MapId};
 use comparing::{bytes_differ, checksums_differ};
 use findings::Findings;
 use seen::Seen;
@@ -113,7 +113,7 @@ struct Read {
 }
 
 impl Read {
-    fn of(chunk: &Visit, runs: &[Range<u32>]) -> Self {
+    fn of(chunk: &Chunk, runs: &[Range<u32>]) -> Self {
         let map = chunk.map();
         let holes = (0..PARTS).filter(|part| map.blocks(*part) == 0);
         let blocks: u64 = runs.iter().map(|run| chunk.present(run)).sum();
@@ -234,7 +234,7 @@ impl Scrub {
                 continue;
             }
             for chunk in copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume)) {
-                let Some(chunk) = copyset.shared().store.visit(chunk).map(Arc::new) else { continue };
+                let Some(chunk) = copyset.shared().store.visit(chunk) else { continue };
                 let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
                 self.findings().note(*id, chunk.key(), &found);
                 is_full &= found.unread == 0;
@@ -266,7 +266,7 @@ impl Scrub {
         &self,
         id: CopysetId,
         copyset: &Copyset,
-        chunk: &Arc<Visit>,
+        chunk: &Chunk,
         pass: &mut Pass,
     ) -> Progress {
         let mut found = Progress::default();
@@ -278,10 +278,7 @@ impl Scrub {
                 continue;
             }
             pass.take(bytes).await;
-            let reading = Arc::clone(chunk);
-            let verified = tokio::task::spawn_blocking(move || reading.verify(blocks)).await;
-            let verified = verified.unwrap_or_else(|error| Err(StoreError::Io(std::io::Error::other(error))));
-            let bad = match verified {
+            let bad = match chunk.verify(blocks).await {
                 Ok(bad) => bad,
                 Err(error) => {
                     tracing::warn!(copyset = %id, chunk = %chunk.key(), %error, "a chunk can not be checked now");

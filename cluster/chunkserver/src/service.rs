@@ -8,7 +8,6 @@ use crate::copyset::Outcome;
 use crate::copysets::Copysets;
 use crate::metrics::Metrics;
 use crate::rights::{Denial, ROLES, Rights};
-use crate::store::threads::will_wait;
 use crate::strangers::Strangers;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -55,7 +54,7 @@ pub struct Service {
     pub denial_lines: Mutex<Rate>,
     /// Ends the service.
     pub stop: CancellationToken,
-    /// Tasks of connections. Each carries out its own requests, because a task for each would wake other threads.
+    /// Tasks of connections. Each carries out its own requests, which saves a task for each.
     pub tasks: TaskTracker,
 }
 
@@ -87,8 +86,7 @@ impl Service {
                     Err(error) => {
                         let shortage = Shortage::of(&error);
                         if shortage == Some(Shortage::OpenFiles) {
-                            // If the disk fails, the server ends for that reason.
-                            let _ = will_wait(|| self.copysets.disk().slabs.close_some());
+                            self.copysets.disk().slabs.close_some();
                         }
                         let remedy = shortage.map(Shortage::remedy);
                         tracing::warn!(%error, remedy, "could not accept a connection");

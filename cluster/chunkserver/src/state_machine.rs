@@ -12,16 +12,16 @@ pub mod map_file;
 pub mod meta;
 pub mod snapshot;
 
+use crate::blocking::{blocking, to_completion};
 use crate::command::encode_answer;
 use crate::fence::FenceTable;
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
-use crate::store::threads::may_wait;
 use crate::store::waits::Waiting;
-use crate::store::{Chunk, ChunkStore, Disk, MapId, Maps, Merge, StoreError, Unsynced};
+use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, Unsynced};
 use ages::{Ages, Changed, Newest};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use incoming::{Arriving, Incoming};
 use map_file::MapFile;
 use meta::{Meta, boot_id};
@@ -30,17 +30,20 @@ use spline_process::shortage::Shortage;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource, StateMachine,
 };
-use spline_types::{ChunkId, CopysetId, Level};
-use std::collections::{BTreeMap, BTreeSet};
+use spline_types::{ChunkCommand, ChunkId, CopysetId, Level};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
+use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
+/// Commands whose reads start together. What they read must stay in the cache until they are applied.
+const READ_AHEAD: usize = 64;
 
 /// What the files of a replica have. Its maps have claimed their slots.
 pub struct Found {
@@ -58,6 +61,17 @@ impl Found {
     /// If a file can not be read or decoded.
     pub fn load(disk: &Disk, copyset: CopysetId, dir: &Path) -> io::Result<Self> {
         let (mut meta, mut map_file) = Meta::open(dir, copyset)?;
+        if !meta.boot.is_empty() && meta.boot == meta::plain_boot_id() {
+            // An older build has made it since the machine started. See `boot_id`.
+            meta.boot = boot_id();
+            meta.maps.extend(map_file.maps.clone());
+            let ages = map_file.ages.clone();
+            if let Err(error) = meta.record(&mut map_file, &ages, dir, copyset, disk.level.get()) {
+                tracing::warn!(%copyset, %error, "could not rewrite the checkpoint; stop this server in order before going back to an older build");
+            }
+            (meta, map_file) = Meta::open(dir, copyset)?;
+        }
+
         let mut arriving = Arriving::load(dir, copyset, meta.position)?;
         // The process before may have died between a rename and its sync. Older files must not come back once their slots are used again.
         std::fs::File::open(dir)?.sync_all()?;
@@ -104,7 +118,7 @@ pub struct Shared {
     durable: Mutex<Meta>,
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a snapshot.
     recording: Mutex<MapFile>,
-    incoming: Mutex<Incoming>,
+    incoming: Arc<tokio::sync::Mutex<Incoming>>,
     ages: Mutex<Ages>,
 }
 
@@ -119,10 +133,11 @@ impl Shared {
     ) -> Self {
         let Found { meta: mut durable, arriving, map_file } = found;
         let store = ChunkStore::new(disk, copyset, &std::mem::take(&mut durable.maps));
-        let incoming = Mutex::new(Incoming::new(&store, arriving));
+        let incoming = Arc::new(Incoming::new(&store, arriving).into());
         let fence = RwLock::new(durable.fence.clone());
         let ages = map_file.ages.iter().map(|(id, age)| (*id, [*age; _]));
-        let is_same_boot = !durable.boot.is_empty() && durable.boot == boot_id();
+        let is_same_boot =
+            !durable.boot.is_empty() && [boot_id(), meta::plain_boot_id()].contains(&durable.boot);
         let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
         Self {
             copyset,
@@ -148,9 +163,9 @@ impl Shared {
     ///
     /// # Errors
     /// If the file of arriving chunks is still there and can not be deleted.
-    pub fn destroy(&self) -> io::Result<()> {
-        let mut incoming = self.incoming();
-        incoming.begin(None, &self.dir)?;
+    pub async fn destroy(&self) -> io::Result<()> {
+        let mut incoming = self.incoming().await;
+        incoming.begin(None, &self.dir).await?;
         incoming.keep_only(&BTreeSet::new(), &self.store);
         drop(incoming);
         self.store.destroy();
@@ -158,8 +173,25 @@ impl Shared {
     }
 
     /// The chunks of a snapshot that is arriving.
-    fn incoming(&self) -> MutexGuard<'_, Incoming> {
-        self.incoming.lock().expect("no panic under the lock")
+    async fn incoming(&self) -> OwnedMutexGuard<Incoming> {
+        Arc::clone(&self.incoming).lock_owned().await
+    }
+
+    /// As [`crate::store::Chunk::misses`], if the command were applied now.
+    pub fn misses(&self, command: &ChunkCommand) -> Vec<Miss> {
+        let Some(chunk) = self.store.get(command.chunk) else { return Vec::new() };
+        let now = self
+            .fence
+            .read()
+            .expect("no panic under the lock")
+            .eras_of(command.chunk.volume)
+            .moment(command.view.era);
+        chunk.misses(command.range, now)
+    }
+
+    /// Reads what changes will need. A failure is left to them.
+    pub async fn read_ahead(&self, misses: Vec<Miss>) {
+        join_all(misses.into_iter().map(|miss| self.store.disk().io.fetch(miss))).await;
     }
 
     /// For each piece of a chunk, an index after which no entry has changed it.
@@ -205,19 +237,11 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes the checkpoint of a snapshot durable, and then replaces all chunks with those that `take` returns. May be
-    /// called again after an error. Blocks.
-    fn replace(
-        &self,
-        meta: &Meta,
-        ages: &Ages,
-        take: impl FnOnce() -> io::Result<BTreeMap<MapId, Arc<Chunk>>>,
-    ) -> io::Result<()> {
+    /// Makes the checkpoint of a snapshot durable. May be called again after an error. Blocks.
+    fn record_snapshot(&self, meta: &Meta, ages: &Ages) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
         self.save(meta, &mut map_file, &ages.newest(meta.living()))?;
         self.set_durable(meta);
-        self.store.replace(take()?);
-        *self.ages() = ages.clone();
         Ok(())
     }
 }
@@ -247,17 +271,21 @@ impl StateMachine for CopysetMachine {
             if let Some((last, _)) = batch.last() {
                 // While the lock is held, a piece is arriving. The next batch will do.
                 if let Ok(mut incoming) = self.shared.incoming.try_lock() {
-                    may_wait(|| incoming.overtaken_at(*last, &self.shared.store, &self.shared.dir))?;
+                    incoming.overtaken_at(*last, &self.shared.store, &self.shared.dir).await?;
                 }
                 self.shared.begun.store(last.index, Ordering::Release);
             }
-            if batch.len() > 1 {
-                may_wait(|| self.read_ahead(&batch));
-            }
+
             let mut answers = Vec::with_capacity(batch.len());
-            for (position, command) in batch {
-                answers.push(encode_answer(self.apply_one(position, command).await?));
+            for commands in batch.chunks(READ_AHEAD) {
+                if commands.len() > 1 {
+                    self.read_ahead(commands).await;
+                }
+                for (position, command) in commands {
+                    answers.push(encode_answer(self.apply_one(*position, command).await?));
+                }
             }
+
             self.shared.ages().applied = self.shared.begun.load(Ordering::Acquire);
             self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
             Ok(answers)
@@ -296,8 +324,11 @@ impl StateMachine for CopysetMachine {
             // Peers must not take the new chunks for those of an earlier position.
             self.shared.begun.fetch_max(index_of(checkpoint.position), Ordering::Release);
             let fence = staged.fence.clone();
-            let adopt = move |shared: &Shared| Ok(staged.adopt(shared, &checkpoint)?);
-            patiently(&self.shared, Work::Checkpoint, adopt).await?;
+            let shared = Arc::clone(&self.shared);
+            to_completion(async move {
+                patiently(&shared, Work::Checkpoint, || staged.adopt(&shared, &checkpoint)).await
+            })
+            .await?;
             *self.shared.fence.write().expect("no panic under the lock") = fence;
             Ok(())
         })
@@ -320,21 +351,19 @@ impl CheckpointJob for Job {
             let _checkpointing = shared.store.disk().checkpointing();
             let Checkpoint { position, membership } = checkpoint;
             let maps = std::mem::take(&mut unsynced.maps);
-            let meta = Meta { position, membership, fence, maps, boot: boot_id() };
+            let meta = Arc::new(Meta { position, membership, fence, maps, boot: boot_id() });
             let replay_until = shared.replay_until.load(Ordering::Acquire);
-            let is_replayed = position.is_some_and(|position| position.index >= replay_until);
-            let unsynced = Arc::new(unsynced);
-            let changed = Arc::clone(&unsynced);
-            let persist = move |_: &Shared| {
-                if is_replayed {
-                    changed.end_doubts();
-                }
-                Ok(changed.persist()?)
+            if position.is_some_and(|position| position.index >= replay_until) {
+                unsynced.end_doubts();
+            }
+
+            patiently(&shared, Work::Checkpoint, || unsynced.persist()).await?;
+            let record = || async {
+                let _turn = shared.store.disk().recording.lock().await;
+                let (shared, meta) = (Arc::clone(&shared), Arc::clone(&meta));
+                Ok(blocking(move || shared.record(&meta)).await?)
             };
-            patiently(&shared, Work::Checkpoint, persist).await?;
-            let changed = Arc::clone(&unsynced);
-            blocking(move || changed.sync()).await?;
-            patiently(&shared, Work::Checkpoint, move |shared| Ok(shared.record(&meta)?)).await?;
+            patiently(&shared, Work::Checkpoint, record).await?;
             unsynced.release();
             metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
             Ok(())
@@ -352,26 +381,20 @@ enum Work {
     Checkpoint,
 }
 
-/// Runs `work` on a thread that may block. Tries again for as long as the machine lacks something for it.
-async fn patiently<T: Send + 'static>(
-    shared: &Arc<Shared>,
+/// Runs `work` again for as long as the machine lacks something for it.
+async fn patiently<T, F: Future<Output = Result<T, StoreError>>>(
+    shared: &Shared,
     kind: Work,
-    work: impl Fn(&Shared) -> Result<T, StoreError> + Send + Sync + 'static,
+    work: impl Fn() -> F,
 ) -> io::Result<T> {
-    let work = Arc::new(work);
     let mut waiting: Option<Waiting<'_>> = None;
     let done = loop {
-        let to = Arc::clone(shared);
-        let work = Arc::clone(&work);
-        let tried = blocking(move || match work(&to) {
-            Err(StoreError::Short(shortage)) => relieve(&to, kind, shortage).map(|()| Err(shortage)),
-            done => Ok(Ok(done?)),
-        });
-        let shortage = match tried.await {
-            Ok(Err(shortage)) => shortage,
-            Ok(Ok(done)) => break Ok(done),
-            Err(error) => break Err(error),
+        let shortage = match work().await {
+            Err(StoreError::Short(shortage)) => shortage,
+            done => break done.map_err(io::Error::from),
         };
+
+        relieve(shared, kind, shortage).await;
         if waiting.as_ref().is_none_or(|waiting| waiting.shortage() != shortage) {
             waiting = Some(shared.store.disk().waits.enter(shortage));
         }
@@ -389,24 +412,22 @@ async fn patiently<T: Send + 'static>(
     done
 }
 
-/// Frees resources that are only kept for speed. Blocks.
-fn relieve(shared: &Shared, kind: Work, shortage: Shortage) -> io::Result<()> {
+/// Frees resources that are only kept for speed.
+async fn relieve(shared: &Shared, kind: Work, shortage: Shortage) {
+    let disk = Arc::clone(shared.store.disk());
     match kind {
-        Work::Checkpoint if shortage.is_room() => shared.store.disk().slabs.make_way(),
+        // Another attempt shows whether it has helped.
+        Work::Checkpoint if shortage.is_room() => {
+            drop(tokio::task::spawn_blocking(move || disk.slabs.make_way()).await)
+        }
         Work::Entry if shortage != Shortage::OpenFiles => {}
-        Work::Checkpoint | Work::Entry => shared.store.disk().make_way()?,
+        Work::Checkpoint | Work::Entry => disk.make_way(),
     }
-    Ok(())
 }
 
 /// The index of a position. The first entry of a log changes no chunk, so it can stand for none.
 fn index_of(position: Option<LogPosition>) -> u64 {
     position.map_or(0, |position| position.index)
-}
-
-/// Runs disk work on a thread that may block.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]

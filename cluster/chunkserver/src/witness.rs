@@ -223,7 +223,7 @@ fn inventory(
     let is_wanted = |volume: &VolumeId| only.is_empty() || only.contains(volume);
     let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, Stored>::new());
     for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
-        let map = store.visit(key).map(|chunk| chunk.map());
+        let map = store.get(key).map(|chunk| chunk.map());
         let cover = map.as_ref().and_then(|map| map.history.cover.as_deref());
         volumes.entry(key.chunk.volume).or_default().add(key.chunk.index.get(), cover, key.is_kept());
     }

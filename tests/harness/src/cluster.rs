@@ -42,6 +42,7 @@ pub struct Cluster {
     hold: Arc<Hold>,
     wire: Arc<Hold>,
     build: Option<PathBuf>,
+    first_data_dir: Option<PathBuf>,
     dir: TempDir,
 }
 
@@ -154,6 +155,7 @@ impl Cluster {
             hold,
             wire,
             build: shape.build.clone(),
+            first_data_dir: shape.first_data_dir.clone(),
             dir,
         };
         if let Some(build) = &shape.build {
@@ -231,9 +233,10 @@ impl Cluster {
         self.dir.path()
     }
 
-    /// Data directory of a chunkserver, unless the shape has set another one.
+    /// Data directory of a chunkserver.
     pub fn data_dir(&self, chunkserver: usize) -> PathBuf {
-        self.dir().join(format!("chunkserver{}", chunkserver + 1))
+        let own = || self.dir().join(format!("chunkserver{}", chunkserver + 1));
+        self.first_data_dir.clone().filter(|_| chunkserver == 0).unwrap_or_else(own)
     }
 
     /// The metrics of a chunkserver, as text.

@@ -12,6 +12,15 @@ use tempfile::TempDir;
 /// Bytes that [`SmallDisk::fill`] writes at once.
 const PIECE_BYTES: usize = 1 << 20;
 
+/// A kind of file system.
+#[derive(Clone, Copy, Debug)]
+pub enum FileSystem {
+    /// ext4.
+    Ext4,
+    /// XFS.
+    Xfs,
+}
+
 /// A mounted file system. Dropping it unmounts it. All processes that use it must have ended by then.
 #[derive(Debug)]
 pub struct SmallDisk {
@@ -27,6 +36,14 @@ impl SmallDisk {
     /// # Errors
     /// Without root, loop devices or mkfs.ext4. The message says what is missing. The test must fail then, not pass.
     pub fn mount(bytes: u64) -> anyhow::Result<Self> {
+        Self::mount_as(bytes, FileSystem::Ext4, 512)
+    }
+
+    /// Like [`SmallDisk::mount`], with any file system, on a disk with sectors of this size.
+    ///
+    /// # Errors
+    /// As [`SmallDisk::mount`].
+    pub fn mount_as(bytes: u64, file_system: FileSystem, sector_bytes: u32) -> anyhow::Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "this test mounts a file system on a loop device: run it as root"
@@ -35,11 +52,23 @@ impl SmallDisk {
         let (image, mounted) = (dir.path().join("image"), dir.path().join("mounted"));
         File::create(&image)?.set_len(bytes)?;
         std::fs::create_dir_all(&mounted)?;
-        // Reserve no blocks for root, because the processes under test run as root.
-        tool::run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))
-            .context("this test needs mkfs.ext4 (Debian: e2fsprogs)")?;
-        tool::run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mounted))
-            .context("this test needs loop devices: modprobe loop, or a container that may use /dev/loop*")?;
+
+        let (mkfs, options): (_, &[&str]) = match file_system {
+            // Reserve no blocks for root, because the processes under test run as root.
+            FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-F", "-m", "0"]),
+            FileSystem::Xfs => ("mkfs.xfs", &["-q"]),
+        };
+        let device = tool::run(
+            Command::new("losetup")
+                .args(["--find", "--show", &format!("--sector-size={sector_bytes}")])
+                .arg(&image),
+        )
+        .context("this test needs loop devices: modprobe loop, or a container that may use /dev/loop*")?;
+        let made = tool::run(Command::new(mkfs).args(options).arg(device.trim()))
+            .context("`make system-tools` installs mkfs");
+        let made = made.and_then(|_| tool::run(Command::new("mount").arg(device.trim()).arg(&mounted)));
+        // The kernel frees the device once it is unmounted.
+        tool::run(Command::new("losetup").args(["--detach", device.trim()])).and(made)?;
         Ok(Self { image, mounted, _dir: dir })
     }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::store::slabs::tests::{opened, until};
+use crate::store::slot_io::tests::{Running, wait};
 use crate::store::{ChunkStore, Disk, Maps, Merge};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
@@ -17,21 +18,23 @@ struct Bench {
     slabs: Arc<Slabs>,
     wal: Wal,
     store: ChunkStore,
+    running: Running,
 }
 
 impl Bench {
     /// Opens the log and the slabs in `dir`, as a start does. There is no checkpoint.
     fn open(dir: &Path) -> Self {
-        let slabs = opened(&dir.join("pool"), 1, 0);
+        let running = Running::open(&dir.join("pool"), 0);
+        let slabs = Arc::clone(&running.io.slabs);
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
         let config = WalConfig { segment_bytes: 4 << 20, limit_bytes: 8 << 20, ..WalConfig::default() };
         let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("opens");
-        wal.attach(Arc::new(LargeWrites::new(&slabs, &metrics))).expect("starts threads");
+        wal.attach(Arc::new(LargeWrites::new(&running.io, &metrics)));
         slabs.serve(true);
         // Without free slots the data would stay in the log.
         until("slots to be free", || slabs.usage().free > 4 << 20);
-        let disk = Disk::new(Arc::clone(&slabs), 16, Counter::default(), ClusterLevel::default());
-        Self { slabs, wal, store: ChunkStore::new(disk, CopysetId::new(4), &Maps::new()) }
+        let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
+        Self { slabs, wal, store: ChunkStore::new(disk, CopysetId::new(4), &Maps::new()), running }
     }
 
     /// Logs a write, and applies it as it is read from the log.
@@ -50,7 +53,8 @@ impl Bench {
         };
         let Some((whole, parts)) = entry.command.apart.get() else {
             let payload = &entry.command.payload;
-            self.store.write(ID, range, payload, Merge::Verified, Patience::Blocking).expect("writes");
+            wait(self.running.io.retry(|| self.store.write(ID, range, payload, Merge::Verified)))
+                .expect("writes");
             return entry;
         };
         assert_eq!((range.offset() as usize + whole.start) % PART, 0);
@@ -61,12 +65,11 @@ impl Bench {
 
     fn read(&self, offset: u32, length: u32) -> Vec<u8> {
         let range = ChunkRange::new(offset, length).expect("inside");
-        self.store.read(ID, range, Patience::Blocking).expect("reads")
+        wait(self.store.read(ID, range)).expect("reads").into()
     }
 
     fn close(self) {
         self.wal.close();
-        self.slabs.stop();
     }
 }
 
@@ -153,7 +156,7 @@ fn a_large_write_is_written_once_and_read_from_both_sides() {
     bench.wal.save_vote(GROUP, Bytes::new(), done);
     outcome.blocking_recv().expect("answers").expect("is durable");
     let unsynced = bench.store.unsynced();
-    unsynced.persist().and_then(|()| unsynced.sync()).expect("syncs");
+    wait(unsynced.persist()).expect("syncs");
     unsynced.release();
     assert_eq!(used(), 16);
     bench.close();

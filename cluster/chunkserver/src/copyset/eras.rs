@@ -3,7 +3,7 @@
 //! Called by the copyset and the heartbeat. Must not know: names of snapshots, who reads them. Invariants: `seal_before_read` (a snapshot
 //! is read only after a newer era is in the log, so no late change gets into it any more).
 
-use super::{Copyset, Outcome, ServerState, fault_of, fault_of_store};
+use super::{Copyset, Outcome, ServerState, fault_of};
 use crate::command::{Command, encode_eras};
 use crate::state_machine::Shared;
 use bytes::{Buf, Bytes};
@@ -51,11 +51,9 @@ impl Copyset {
         self.group.read_lease().await.map_err(fault_of)?;
         self.check_view(&command)?;
         self.seal(&command).await?;
-        let changes = self
-            .blocking(move |shared| shared.store.changes(command.chunk.volume, command.view.era, base))
-            .await;
+        let changes = self.shared.store.changes(command.chunk.volume, command.view.era, base);
         self.check_view(&command)?;
-        Ok(Outcome::Data(encode_changes(&changes.map_err(fault_of_store)?)))
+        Ok(Outcome::Data(encode_changes(&changes)))
     }
 
     /// Whether no change can get into the command's snapshot any more.

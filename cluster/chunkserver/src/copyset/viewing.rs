@@ -3,46 +3,64 @@
 //! Called by the copyset. Must not know: leases, fences, mending.
 
 use super::Outcome;
-use crate::store::{ChunkStore, Patience, StoreError};
+use crate::store::chunk_store::Viewed;
+use crate::store::{ChunkStore, StoreError};
 use bytes::Bytes;
 use spline_types::{ChunkCommand, ChunkOp, Cover, Extent, Fault, Invalid};
 use spline_wire::chunk::encode_extents;
 use spline_wire::layered::encode_cover;
 
+/// How often a read starts again because its map was replaced meanwhile.
+const TRIES: usize = 4;
+
 /// Answers a command that changes nothing. The inner error is `Uncovered`, if it needs a layer and knows of none.
 ///
 /// # Errors
-/// As [`ChunkStore::read`].
-pub fn answer(
+/// As [`ChunkStore::read`]; `Busy` if its map is replaced again and again.
+pub async fn answer(
     store: &ChunkStore,
     command: &ChunkCommand,
-    patience: Patience,
 ) -> Result<Result<Outcome, Fault>, StoreError> {
-    let ChunkCommand { chunk, op, range, view, .. } = *command;
-    store.viewed(chunk, view, patience, |found| {
-        let (chunk, map) = found.unzip();
-        // The cover is taken before the data, because a change adds it after the data.
-        let cover = map.as_ref().map_or(&Cover::NONE, |map| map.history.covered());
-        if op == ChunkOp::Cover || (view.layered && !cover.has_any(range)) {
-            return Ok(Ok(Outcome::Covered(encode_cover(cover), Bytes::new())));
+    for _ in 0..TRIES {
+        let viewed = store.view(command.chunk, command.view);
+        let answer = answer_from(store, &viewed, command).await;
+        if store.is_current(&viewed) {
+            return answer;
         }
-        let cover = view.layered.then(|| encode_cover(cover));
-        let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
-        if has_gaps {
-            return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
-        }
-        if op == ChunkOp::Status {
-            let hole = Extent { length: range.length().into(), hole: true, zero: true };
-            let extents = chunk.map_or_else(|| vec![hole], |chunk| chunk.extents(range));
-            return Ok(Ok(match cover {
-                Some(cover) => Outcome::Covered(cover, encode_extents(&extents)),
-                None => Outcome::Extents(extents),
-            }));
-        }
-        let data = store.read_from(chunk, range, patience)?.into();
-        Ok(Ok(match cover {
-            Some(cover) => Outcome::Covered(cover, data),
-            None => Outcome::Data(data),
-        }))
-    })
+    }
+    Err(StoreError::Busy)
+}
+
+async fn answer_from(
+    store: &ChunkStore,
+    viewed: &Viewed,
+    command: &ChunkCommand,
+) -> Result<Result<Outcome, Fault>, StoreError> {
+    let ChunkCommand { op, range, view, .. } = *command;
+    let (chunk, map) = viewed.found().unzip();
+
+    // The cover is taken before the data, because a change adds it after the data.
+    let cover = map.map_or(&Cover::NONE, |map| map.history.covered());
+    if op == ChunkOp::Cover || (view.layered && !cover.has_any(range)) {
+        return Ok(Ok(Outcome::Covered(encode_cover(cover), Bytes::new())));
+    }
+    let cover = view.layered.then(|| encode_cover(cover));
+    let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
+    if has_gaps {
+        return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
+    }
+
+    if op == ChunkOp::Status {
+        let hole = Extent { length: range.length().into(), hole: true, zero: true };
+        let extents = chunk.map_or_else(|| vec![hole], |chunk| chunk.extents(range));
+        return Ok(Ok(match cover {
+            Some(cover) => Outcome::Covered(cover, encode_extents(&extents)),
+            None => Outcome::Extents(extents),
+        }));
+    }
+    let data = store.read_from(chunk, range, view.snapshot).await?;
+    Ok(Ok(match cover {
+        Some(cover) => Outcome::Covered(cover, data),
+        None => Outcome::Data(data),
+    }))
 }

@@ -5,7 +5,7 @@
 //! The request is a peek without length whose payload names the [`Parts`]. Older builds refuse it as invalid. The answer, little-endian:
 //! [`Progress`] | a hash u64 for each of these parts, 0 if it is not known.
 
-use super::{Progress, call, within};
+use super::{Progress, call};
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
 use crate::store::chunk::PartHash;
@@ -42,11 +42,10 @@ impl Hashes {
         parts: Parts,
     ) -> Result<Self, StoreError> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let read = move |shared: &Shared| match shared.store.visit(id) {
-            Some(chunk) => chunk.hashes(parts),
-            None => shared.store.chunk(id, Arc::default()).hashes(parts),
+        let parts = match shared.store.visit(id) {
+            Some(chunk) => chunk.hashes(parts).await?,
+            None => shared.store.chunk(id, Arc::default()).hashes(parts).await?,
         };
-        let parts = within(shared, read).await?;
         let begun = Progress::of(shared, &group.status()).begun;
         Ok(Self { progress: Progress { applied, begun }, parts })
     }

@@ -11,7 +11,9 @@
 //! Bytes, little-endian: magic "SPLCSINC" | version u32 | copyset u32 | position and chunks as in the checkpoint | crc32c u32.
 
 use super::meta::{checked, put_maps, put_position, replace_file, take_maps, take_position};
+use crate::blocking::blocking;
 use crate::store::checksum::crc32c;
+use crate::store::slot_io::Page;
 use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
 use spline_raft::LogPosition;
@@ -92,8 +94,8 @@ impl Incoming {
     ///
     /// # Errors
     /// If the file can not be deleted.
-    pub fn begin(&mut self, position: Option<LogPosition>, dir: &Path) -> io::Result<u64> {
-        self.forget(dir)?;
+    pub async fn begin(&mut self, position: Option<LogPosition>, dir: &Path) -> io::Result<u64> {
+        self.forget(dir).await?;
         self.transfer += 1;
         self.position = position;
         Ok(self.transfer)
@@ -127,22 +129,29 @@ impl Incoming {
     ///
     /// # Errors
     /// If the file can not be deleted.
-    pub fn overtaken_at(&mut self, applied: LogPosition, store: &ChunkStore, dir: &Path) -> io::Result<()> {
+    pub async fn overtaken_at(
+        &mut self,
+        applied: LogPosition,
+        store: &ChunkStore,
+        dir: &Path,
+    ) -> io::Result<()> {
         if self.position.is_some_and(|position| position.index < applied.index) {
-            self.begin(None, dir)?;
+            self.begin(None, dir).await?;
             self.keep_only(&BTreeSet::new(), store);
         }
         Ok(())
     }
 
     /// Deletes the file.
-    fn forget(&mut self, dir: &Path) -> io::Result<()> {
+    async fn forget(&mut self, dir: &Path) -> io::Result<()> {
         if self.has_file {
-            match fs::remove_file(dir.join(FILE_NAME)) {
+            let dir = dir.to_owned();
+            let remove = move || match fs::remove_file(dir.join(FILE_NAME)) {
                 // It was never written, or the whole directory is gone.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed.and_then(|()| File::open(dir)?.sync_all())?,
-            }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed.and_then(|()| File::open(dir)?.sync_all()),
+            };
+            blocking(remove).await?;
             self.has_file = false;
         }
         Ok(())
@@ -166,46 +175,42 @@ impl Incoming {
         gone.for_each(|(_, chunk)| store.drop_spare(&chunk));
     }
 
-    /// Notes that a chunk is complete. Writes the file from time to time. Blocks.
+    /// Notes that a chunk is complete. Writes the file from time to time.
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub fn arrived(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
+    pub async fn arrived(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
         self.unsaved += 1;
         if self.unsaved < SAVE_EVERY.max(self.chunks.len() / SAVES_MAX) {
             return Ok(());
         }
-        self.save(store, dir, copyset)
+        self.save(store, dir, copyset).await
     }
 
-    /// Writes the file. Blocks.
+    /// Writes the file.
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub fn save(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
+    pub async fn save(&mut self, store: &ChunkStore, dir: &Path, copyset: CopysetId) -> io::Result<()> {
         self.unsaved = 0;
         if self.chunks.is_empty() {
             return Ok(());
         }
-        let arriving = Arriving { position: self.position, maps: self.persist(store)? };
+        let arriving = Arriving { position: self.position, maps: self.persist(store).await? };
         self.has_file = true;
-        replace_file(dir, FILE_NAME, &encode(&arriving, copyset, store.disk().level.get()))
+        let (dir, level) = (dir.to_owned(), store.disk().level.get());
+        blocking(move || replace_file(&dir, FILE_NAME, &encode(&arriving, copyset, level))).await
     }
 
-    /// Makes all chunks durable, and returns their maps. Blocks.
+    /// Makes all chunks durable, and returns their maps.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn persist(&self, store: &ChunkStore) -> io::Result<Maps> {
-        let mut maps = Maps::new();
-        let mut slabs = BTreeSet::new();
-        for (id, chunk) in &self.chunks {
-            chunk.persist()?;
-            let (map, _) = chunk.capture();
-            slabs.extend(map.slots().filter_map(|(_, slot)| Some(store.disk().slabs.find(slot)?.first)));
-            maps.insert(*id, map);
-        }
-        store.disk().slabs.sync(&slabs)?;
+    pub async fn persist(&self, store: &ChunkStore) -> io::Result<Maps> {
+        let maps: Maps = self.chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
+        let mut pages = BTreeSet::new();
+        pages.extend(maps.values().flat_map(|map| map.slots()).map(|(_, slot)| Page::of(slot)));
+        store.disk().io.persist(&pages).await?;
         Ok(maps)
     }
 
@@ -213,8 +218,8 @@ impl Incoming {
     ///
     /// # Errors
     /// If the file can not be deleted.
-    pub fn take(&mut self, dir: &Path) -> io::Result<BTreeMap<MapId, Arc<Chunk>>> {
-        self.begin(None, dir)?;
+    pub async fn take(&mut self, dir: &Path) -> io::Result<BTreeMap<MapId, Arc<Chunk>>> {
+        self.begin(None, dir).await?;
         Ok(std::mem::take(&mut self.chunks))
     }
 }

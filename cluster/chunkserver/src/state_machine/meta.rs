@@ -27,7 +27,6 @@ use crate::fence::eras::{Eras, Living};
 use crate::fence::{FenceTable, Mark};
 use crate::store::checksum::crc32c;
 use crate::store::map::Map;
-use crate::store::threads::will_wait;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::LogPosition;
@@ -69,8 +68,7 @@ pub struct Meta {
     pub fence: FenceTable,
     /// The chunks that existed.
     pub maps: Maps,
-    /// Boot id of the machine when the checkpoint was made. As long as it has not changed, the kernel still has
-    /// everything that was written since.
+    /// Boot id of the machine when the checkpoint was made. As long as it has not changed, no block is torn.
     pub boot: Bytes,
 }
 
@@ -93,8 +91,17 @@ pub fn take_position(body: &mut &[u8]) -> Result<Option<LogPosition>, String> {
     Ok((has == 1).then_some(position))
 }
 
-/// Returns the machine's boot id; empty if it is not available.
+/// Returns what a checkpoint names as the machine's boot; empty if that is not available.
+///
+/// It has a suffix, so that builds without a write buffer take it for another boot. After a kill they expect a checksum to be at most one
+/// merge ahead of its block, and would take other blocks for damaged.
 pub fn boot_id() -> Bytes {
+    let plain = plain_boot_id();
+    if plain.is_empty() { plain } else { [&plain[..], b"+buffered"].concat().into() }
+}
+
+/// Returns the machine's boot id, as those builds name it.
+pub fn plain_boot_id() -> Bytes {
     static ID: LazyLock<Bytes> = LazyLock::new(|| {
         let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Bytes::copy_from_slice(text.trim().as_bytes())
@@ -286,20 +293,17 @@ pub fn checked<'a>(bytes: &'a [u8], magic: &[u8; 8], versions: &Versions) -> Res
     Ok((version, body))
 }
 
-/// Replaces a file durably. After a crash it has either the old content or the new, complete. Waits for the
-/// disk, also on a thread of the runtime.
+/// Replaces a file durably. After a crash it has either the old content or the new, complete. Blocks.
 ///
 /// # Errors
 /// If the disk fails or is full.
 pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    will_wait(|| {
-        let temporary = dir.join(format!("{name}.new"));
-        let mut file = File::create(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, dir.join(name))?;
-        File::open(dir)?.sync_all()
-    })
+    let temporary = dir.join(format!("{name}.new"));
+    let mut file = File::create(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, dir.join(name))?;
+    File::open(dir)?.sync_all()
 }
 
 /// Appends a fence, without its eras.

@@ -17,7 +17,8 @@ pub use source::Source;
 use super::ages::{Ages, Changed};
 use super::incoming::Incoming;
 use super::meta::{Meta, boot_id};
-use super::{Shared, blocking, index_of};
+use super::{Shared, index_of};
+use crate::blocking::{blocking, to_completion};
 use crate::fence::FenceTable;
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, Maps, StoreError};
@@ -45,25 +46,29 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// Makes the snapshot durable and puts it in the place of the old state. May be called again after an error. Blocks.
+    /// Makes the snapshot durable and puts it in the place of the old state. May be called again after an error.
     ///
     /// # Errors
     /// If another transfer has begun since, or if the disk fails or is full.
-    pub fn adopt(&self, shared: &Shared, checkpoint: &Checkpoint) -> io::Result<()> {
-        let mut incoming = shared.incoming();
+    pub async fn adopt(&self, shared: &Arc<Shared>, checkpoint: &Checkpoint) -> Result<(), StoreError> {
+        let mut incoming = shared.incoming().await;
         incoming.check(self.transfer)?;
-        let maps = self.put_together(incoming.persist(&shared.store)?)?;
+        let maps = self.put_together(incoming.persist(&shared.store).await?)?;
+
         let Checkpoint { position, membership } = checkpoint.clone();
         let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
-        shared.replace(&meta, &self.ages, || {
-            let (mut chunks, mut shares) = (incoming.take(&shared.dir)?, Vec::new());
-            for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
-                shared.store.disk().slabs.add_names(map.slots().map(|(_, slot)| slot));
-                shares.extend(chunks.insert(*key, shared.store.chunk(*key, Arc::clone(map))));
-            }
-            shares.iter().for_each(|share| shared.store.drop_spare(share));
-            Ok(chunks)
-        })
+        let (to, ages) = (Arc::clone(shared), self.ages.clone());
+        let (meta, ages) = blocking(move || to.record_snapshot(&meta, &ages).map(|()| (meta, ages))).await?;
+
+        let (mut chunks, mut shares) = (incoming.take(&shared.dir).await?, Vec::new());
+        for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
+            shared.store.disk().slabs.add_names(map.slots().map(|(_, slot)| slot));
+            shares.extend(chunks.insert(*key, shared.store.chunk(*key, Arc::clone(map))));
+        }
+        shares.iter().for_each(|share| shared.store.drop_spare(share));
+        shared.store.replace(chunks);
+        *shared.ages() = ages;
+        Ok(())
     }
 
     /// Replaces the shares among the maps that have arrived.
@@ -83,7 +88,7 @@ impl Staged {
 pub struct Sink {
     shared: Arc<Shared>,
     staged: Arc<Mutex<Option<Staged>>>,
-    work: Arc<Mutex<Gathering>>,
+    work: Arc<tokio::sync::Mutex<Gathering>>,
 }
 
 #[derive(Default)]
@@ -105,11 +110,11 @@ impl SnapshotSink for Sink {
     fn begin(&mut self, manifest: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
-        Box::pin(blocking(move || {
+        Box::pin(to_completion(async move {
             let manifest = Manifest::decode(&manifest, shared.copyset)
                 .map_err(|why| invalid(format!("snapshot manifest: {why}")))?;
-            let (gathering, wanted) = begin(&shared, manifest)?;
-            *work.lock().expect("no panic under the lock") = gathering;
+            let (gathering, wanted) = begin(&shared, manifest).await?;
+            *work.lock().await = gathering;
             Ok(wanted)
         }))
     }
@@ -117,14 +122,12 @@ impl SnapshotSink for Sink {
     fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
-        Box::pin(blocking(move || {
-            work.lock().expect("no panic under the lock").take_item(&shared, item, &data)
-        }))
+        Box::pin(to_completion(async move { work.lock().await.take_item(&shared, item, &data).await }))
     }
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
-        Box::pin(blocking(move || {
-            let gathering = std::mem::take(&mut *self.work.lock().expect("no panic under the lock"));
+        Box::pin(to_completion(async move {
+            let gathering = std::mem::take(&mut *self.work.lock().await);
             if let Some(id) = gathering.partial.keys().next() {
                 return Err(invalid(format!("snapshot ended before it was received completely: chunk={id}")));
             }
@@ -134,7 +137,7 @@ impl SnapshotSink for Sink {
                 chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk).filter_map(ages_of),
             );
             let recipes = chunks.into_iter().filter_map(|entry| Some((entry.id, entry.recipe?))).collect();
-            self.shared.incoming().check(transfer)?;
+            self.shared.incoming().await.check(transfer)?;
             *self.staged.lock().expect("no panic under the lock") =
                 Some(Staged { position, fence, ages, transfer, recipes });
             Ok(())
@@ -149,11 +152,11 @@ fn ages_of(family: &[Entry]) -> Option<(ChunkId, Changed)> {
 }
 
 /// Compares the manifest with the chunks that are here, and returns the missing items.
-fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec<u32>)> {
-    let mut incoming = shared.incoming();
+async fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec<u32>)> {
+    let mut incoming = shared.incoming().await;
     // What has arrived keeps its position until all of it was compared, because that may fail.
     let before = incoming.position();
-    incoming.begin(before.or(manifest.position).min(manifest.position), &shared.dir)?;
+    incoming.begin(before.or(manifest.position).min(manifest.position), &shared.dir).await?;
     if before > manifest.position && manifest.level().max(shared.level()) >= Level::SNAPSHOTS {
         // It may be of a later era than this snapshot.
         incoming.keep_only(&BTreeSet::new(), &shared.store);
@@ -161,7 +164,7 @@ fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec
     let mut partial = BTreeMap::new();
     let mut wanted = Vec::new();
     for (number, entry) in (0u32..).zip(&manifest.chunks) {
-        let missing = prepare(shared, &mut incoming, entry).map_err(io::Error::from)?;
+        let missing = prepare(shared, &mut incoming, entry).await?;
         if missing != 0 {
             partial.insert(entry.id, missing);
             wanted.extend(
@@ -170,24 +173,24 @@ fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec
         }
     }
     incoming.keep_only(&manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), &shared.store);
-    let transfer = incoming.begin(manifest.position, &shared.dir)?;
-    incoming.save(&shared.store, &shared.dir, shared.copyset)?;
+    let transfer = incoming.begin(manifest.position, &shared.dir).await?;
+    incoming.save(&shared.store, &shared.dir, shared.copyset).await?;
     Ok((Gathering { manifest, transfer, partial }, wanted))
 }
 
 /// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece that it lacks.
-fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u32, StoreError> {
+async fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u32, StoreError> {
     let (store, applied) = (&shared.store, shared.ages().applied);
     let living = MapId::from(entry.id.chunk);
     let mut best = (store.chunk(entry.id, Arc::default()), entry.pieces);
     // A map that is not kept here yet stems from the living one.
     let arrived = incoming.get(entry.id).or(incoming.get(living)).cloned();
-    let stored = store.visit(entry.id).or_else(|| store.visit(living));
+    let stored = store.get(entry.id).or_else(|| store.get(living));
     let mut outcome = Ok(());
     for (chunk, index) in [(arrived.as_deref(), index_of(incoming.position())), (stored.as_deref(), applied)]
     {
         let Some(chunk) = chunk.filter(|_| best.1 != 0) else { continue };
-        match usable(shared, entry, chunk, index) {
+        match usable(shared, entry, chunk, index).await {
             Ok(other) if other.1.count_ones() < best.1.count_ones() => {
                 store.drop_spare(&std::mem::replace(&mut best, other).0)
             }
@@ -200,17 +203,16 @@ fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u3
 }
 
 /// Returns those pieces of `chunk` that the entry has too, and one bit for each that is left. The chunk has all changes up to `index`.
-fn usable(
+async fn usable(
     shared: &Shared,
     entry: &Entry,
     chunk: &Chunk,
     index: u64,
 ) -> Result<(Arc<Chunk>, u32), StoreError> {
-    let copy = Arc::new(chunk.excerpt(entry.id, entry.recipe.iter().flat_map(Recipe::borrowed))?);
+    let copy = Arc::new(chunk.excerpt(entry.id, entry.recipe.iter().flat_map(Recipe::borrowed)));
     // A kept map never changes.
     let index = if chunk.key().is_kept() { u64::MAX } else { index };
-    let compared = entry.wrong_in(&copy, index).and_then(|wrong| Ok(copy.shed().map(|()| wrong)?));
-    let wrong = compared.inspect_err(|_| shared.store.drop_spare(&copy))?;
+    let wrong = entry.wrong_in(&copy, index).await.inspect_err(|_| shared.store.drop_spare(&copy))?;
     // Whatever stays here counts as up to date in the next transfer.
     for piece in (0..PIECES).filter(|piece| (wrong >> piece) & 1 == 1) {
         copy.give_up(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
@@ -219,26 +221,27 @@ fn usable(
 }
 
 impl Gathering {
-    fn take_item(&mut self, shared: &Shared, item: u32, data: &[u8]) -> io::Result<()> {
+    async fn take_item(&mut self, shared: &Shared, item: u32, bytes: &Bytes) -> io::Result<()> {
         let piece = item % PIECES;
         let entry = self.manifest.chunks.get((item / PIECES) as usize);
         let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
         // An item that arrives twice is harmless.
         let Some(missing) = self.partial.get_mut(&id) else { return Ok(()) };
         let (sums, data) =
-            decode_item(data, piece).map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
-        let mut incoming = shared.incoming();
+            decode_item(bytes, piece).map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
+        let mut incoming = shared.incoming().await;
         incoming.check(self.transfer)?;
         let Some(chunk) = incoming.get(id) else { return Ok(()) };
-        let blocks = piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS;
-        chunk.clear_blocks(blocks.clone());
-        chunk.import(&sums, data)?;
-        chunk.write_behind(blocks)?;
+
+        let io = &shared.store.disk().io;
+        io.until_room(true).await?;
+        chunk.clear_blocks(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
+        io.retry(|| chunk.import(&sums, bytes.slice_ref(data))).await?;
+
         *missing &= !(1 << piece);
         if *missing == 0 {
-            chunk.shed()?;
             self.partial.remove(&id);
-            incoming.arrived(&shared.store, &shared.dir, shared.copyset)?;
+            incoming.arrived(&shared.store, &shared.dir, shared.copyset).await?;
         }
         Ok(())
     }

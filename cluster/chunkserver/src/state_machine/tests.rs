@@ -4,7 +4,8 @@ use super::*;
 use crate::command::{Command, decode_answer};
 use crate::store::map::Start;
 use crate::store::slabs::tests::opened;
-use crate::store::{Disk, Patience};
+use crate::store::slot_io::tests::{Running, wait};
+use futures_util::FutureExt;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_types::{
@@ -18,12 +19,7 @@ const COPYSET: CopysetId = CopysetId::new(4);
 struct Replica {
     shared: Arc<Shared>,
     machine: CopysetMachine,
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        self.shared.store.disk().slabs.stop();
-    }
+    _running: Running,
 }
 
 impl Replica {
@@ -33,16 +29,19 @@ impl Replica {
     }
 
     fn with_capacity(dir: &Path, capacity: u64) -> Self {
+        Self::on(dir, Running::open(&dir.join("pool"), capacity))
+    }
+
+    fn on(dir: &Path, running: Running) -> Self {
         if !dir.join(meta::FILE_NAME).exists() {
             Meta::default().save(dir, COPYSET, Level::FIRST).expect("is created");
         }
-        let slabs = opened(&dir.join("pool"), 1, capacity);
-        let disk = Disk::new(slabs, 16, Counter::default(), ClusterLevel::default());
+        let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
         let found = Found::load(&disk, COPYSET, dir).expect("opens");
         disk.slabs.serve(true);
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
         let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
-        Self { machine: CopysetMachine::new(Arc::clone(&shared)), shared }
+        Self { machine: CopysetMachine::new(Arc::clone(&shared)), shared, _running: running }
     }
 
     async fn apply(&mut self, index: u64, command: Command, payload: &'static [u8]) -> Result<(), Fault> {
@@ -59,7 +58,7 @@ impl Replica {
 
     fn read(&self, chunk: ChunkId, length: u32) -> Vec<u8> {
         let range = ChunkRange::new(0, length).expect("inside");
-        self.shared.store.read(chunk, range, Patience::Blocking).expect("reads")
+        wait(self.shared.store.read(chunk, range)).expect("reads").into()
     }
 }
 
@@ -264,7 +263,7 @@ async fn a_snapshot_is_adopted_whole_or_not_at_all() {
         let before = (to.machine.checkpoint(), to.shared.store.present());
         assert_eq!(copy(&from, &mut to, 9).await, 2);
         let staged = to.machine.staged.lock().unwrap().take().expect("was received");
-        let maps = to.shared.incoming().persist(&to.shared.store).expect("is durable");
+        let maps = to.shared.incoming().await.persist(&to.shared.store).await.expect("is durable");
         if is_saved {
             // The process dies before anything else happens.
             let Checkpoint { position, membership } = from.machine.checkpoint();
@@ -329,7 +328,7 @@ async fn a_transfer_that_the_log_has_overtaken_lets_go_of_its_chunks() {
         1,
         "two are there already"
     );
-    let is_kept = |to: &Replica| to.shared.incoming().get(chunk(1, 1)).is_some();
+    let is_kept = |to: &Replica| wait(to.shared.incoming()).get(chunk(1, 1)).is_some();
     assert_eq!(to.apply(6, write(chunk(1, 1), 2, 7, 6, 5), b"67890").await, Ok(()));
     assert!(is_kept(&to), "the snapshot may still come");
     assert_eq!(to.apply(7, write(chunk(1, 2), 2, 8, 6, 5), b"78901").await, Ok(()));
@@ -357,7 +356,7 @@ async fn a_full_disk_makes_apply_wait_and_not_differ() {
 
 /// The slab that has the beginning of a chunk, and where that is.
 fn place_of(replica: &Replica, chunk: ChunkId) -> (std::path::PathBuf, u64) {
-    let map = replica.shared.store.get(chunk).expect("exists").capture().0;
+    let map = replica.shared.store.get(chunk).expect("exists").map();
     let Start::At(slot, 0) = map.runs(0..1)[0].start else { panic!("is not there") };
     let slab = replica.shared.store.disk().slabs.find(slot).expect("is there");
     (slab.path().to_owned(), slab.data_at(slot))
@@ -388,7 +387,7 @@ async fn a_chunk_whose_slab_is_gone_is_damaged_and_not_zeros() {
         let mut replica = Replica::open(dir.path());
         let read = |id, offset, length| {
             let range = ChunkRange::new(offset, length).expect("inside");
-            replica.shared.store.read(id, range, Patience::Blocking)
+            wait(replica.shared.store.read(id, range))
         };
         assert!(matches!(read(chunk(1, 1), 0, 10), Err(StoreError::Corrupt { .. })), "{again}");
         assert!(matches!(read(chunk(1, 0), 100, 10), Err(StoreError::Corrupt { .. })), "{again}");
@@ -397,10 +396,10 @@ async fn a_chunk_whose_slab_is_gone_is_damaged_and_not_zeros() {
         assert_eq!(replica.apply(index, write(chunk(1, 0), 1, index, 1, 3), b"new").await, Ok(()));
         let read = |id, offset, length| {
             let range = ChunkRange::new(offset, length).expect("inside");
-            replica.shared.store.read(id, range, Patience::Blocking)
+            wait(replica.shared.store.read(id, range))
         };
         assert!(matches!(read(chunk(1, 0), 0, 10), Err(StoreError::Corrupt { .. })), "{again}");
-        assert_eq!(read(chunk(1, 0), 8192, 10).expect("was never written"), [0; 10], "{again}");
+        assert_eq!(read(chunk(1, 0), 8192, 10).expect("was never written")[..], [0; 10], "{again}");
         if again == 1 {
             replica.checkpoint(index).await;
         }
@@ -480,6 +479,7 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
             }
         }
         if when == 1 {
+            replica.shared.store.disk().io.flush().await.expect("flushes");
             flip();
         }
         for again in 0..3 {
@@ -493,7 +493,7 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
                 );
             }
             let range = ChunkRange::new(0, 4096).expect("inside");
-            let read = replica.shared.store.read(ids[0], range, Patience::Blocking);
+            let read = wait(replica.shared.store.read(ids[0], range));
             assert!(matches!(read, Err(StoreError::Corrupt { .. })), "{when} {again}: {read:?}");
             assert_eq!(replica.read(ids[1], 4)[..], *b"new\x05", "the other is sound");
             if again == 1 {
@@ -504,34 +504,50 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
 }
 
 /// The runtime has a single thread. A write that blocked it would stop everything else.
-#[test]
-fn a_write_that_is_held_up_holds_up_nobody_else() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.expect("runtime");
+#[tokio::test]
+async fn a_write_that_is_held_up_holds_up_nobody_else() {
+    let (dir, (open, is_open)) = (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
+    let gate = move |access: spline_disk::Access| {
+        let mut is_open = is_open.clone();
+        async move { is_open.wait_for(|is_open| *is_open).await.map(|_| access.bytes).map_err(io::Error::other) }
+    };
+    let running = Running::on(opened(&dir.path().join("pool"), 1, 0), |queue| queue.with_faults(gate));
+    let mut replica = Replica::on(dir.path(), running);
+    assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 4096), &BLOCK).await, Ok(()));
+    replica.checkpoint(1).await;
+
+    open.send_replace(false);
+    assert_eq!(replica.apply(2, write(chunk(1, 1), 1, 2, 1, 4096), &BLOCK).await, Ok(()), "needs no disk");
+    let shared = Arc::clone(&replica.shared);
+    let mut merging = Box::pin(replica.apply(3, write(chunk(1, 0), 1, 3, 1, 3), b"new"));
+    assert!(merging.as_mut().now_or_never().is_none(), "it has to read the rest of its block");
+    let other = shared.store.read(chunk(1, 1), ChunkRange::new(0, 4096).expect("inside")).await;
+    assert_eq!(other.expect("reads")[..], BLOCK);
+
+    open.send_replace(true);
+    assert_eq!(merging.await, Ok(()));
+    assert_eq!(replica.read(chunk(1, 0), 4), b"new\x05");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_of_a_build_without_a_write_buffer_is_marked_before_anything_is_applied() {
     let dir = tempfile::tempdir().expect("tempdir");
     let mut replica = Replica::open(dir.path());
-    let shared = Arc::clone(&replica.shared);
-    let id = chunk(1, 0);
-    for index in 1..4 {
-        // The lock is held by work on the chunk's files, as when the disk is slow.
-        let held = shared.store.still();
-        let writing = runtime.spawn(async move {
-            let done = replica.apply(index, write(id, 1, index, 1, 3), b"new").await;
-            (replica, done)
-        });
-        let (tell, told) = std::sync::mpsc::channel();
-        runtime.spawn(async move {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            tell.send(()).expect("is waited for");
-        });
-        told.recv_timeout(Duration::from_secs(20)).expect("heartbeats go on");
-        assert!(!writing.is_finished());
-        drop(held);
-        let (back, done) = runtime.block_on(writing).expect("ends");
-        assert_eq!(done, Ok(()));
-        replica = back;
-    }
-    assert_eq!(replica.read(id, 3), b"new");
+    replica.shared.replay_until.store(0, Ordering::Release);
+    assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 3), b"one").await, Ok(()));
+    replica.checkpoint(1).await;
+    drop(replica);
+    let load = || Meta::load(dir.path(), COPYSET).expect("loads");
+    let marked = load();
+    assert_ne!(marked.boot, meta::plain_boot_id());
+    Meta { boot: meta::plain_boot_id(), ..load() }.save(dir.path(), COPYSET, Level::FIRST).expect("saves");
+
+    let replica = Replica::open(dir.path());
+    assert_eq!((load(), replica.shared.replay), (marked, Merge::Kept));
+    assert_eq!(
+        (replica.read(chunk(1, 0), 3), replica.shared.store.disk().slabs.usage().used),
+        (b"one".into(), 64 << 10)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,51 +1,42 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`sums`] has the checksums in memory, [`writing`] changes content, [`copying`] serves snapshots,
-//! [`scanning`] serves checks. Must not know: which copyset it belongs to, what a log is.
+//! Called by [`super::chunk_store`]. [`writing`] changes content, [`reads`] reads it, [`copying`] shares slots. Must not know: which
+//! copyset it belongs to, what a log is.
 //!
-//! Writes go to the page cache. Map and checksums change in memory. A checkpoint writes the checksums to the slabs, syncs
-//! them, and has the map as it was when the checkpoint began. After a crash the slots are therefore a mixture: any block
-//! written since the last checkpoint may be old, new or torn, with an old or a new checksum. The log is then applied again
-//! from that checkpoint on. The result does not depend on the mixture, because the last write of each byte is applied
-//! again; bytes without one are as the checkpoint left them. Only one operation reads old bytes: merging a part into a
-//! block (read-modify-write). If the old bytes do not match their checksum, the block is damaged. It is marked
-//! [`checksum::DAMAGED`], durably before its bytes change, until it is written whole or filled from a peer. So no reader
-//! ever gets its damaged bytes.
+//! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks and checksums, syncs them, and has the
+//! map as it was when the checkpoint began. After a crash the slots are therefore a mixture: any block written since the last checkpoint
+//! may be old, new or torn, with an old or a new checksum. The log is then applied again from that checkpoint on. The result does not
+//! depend on the mixture, because the last write of each byte is applied again; bytes without one are as the checkpoint left them. Only
+//! one operation reads old bytes: merging a part into a block (read-modify-write). If the old bytes do not match their checksum, the block
+//! is damaged. It is marked [`checksum::DAMAGED`], durably before its bytes change, until it is written whole or filled from a peer. So no
+//! reader ever gets its damaged bytes.
 //!
-//! While the log is applied again, the meaning of a mismatch depends on the crash. After a crash of the machine it means
-//! nothing ([`Merge::Mixed`]). After a crash of the process alone, the kernel still has everything that was written
-//! ([`Merge::Kept`]). A merge writes the new checksum to the slab before the block. So the checksum there matches the
-//! block, or the block with that part of the write during which the process died. A block that matches neither stays as it
-//! is until a log entry makes it match or writes it whole. If none does, it is damaged.
+//! While the log is applied again, the meaning of a mismatch depends on the crash. After a crash of the machine it means nothing
+//! ([`Merge::Mixed`]). After a crash of the process alone, no block is torn ([`Merge::Kept`]). A merged block reaches its slot only after
+//! its checksum, so the stored checksum is that of the stored block or of a later version. Applying the merges again passes through that
+//! version. A block that does not match is therefore *doubtful* until a log entry makes it match or writes it whole. If none does, it is
+//! damaged.
 //!
 //! *one_name_to_change*: a slot that anything else names is never changed. The part gets another slot with a copy first.
-//! Mending is no change: it writes what the checksum says.
-//!
-//! Reads take no lock while they read: they note slots and checksums, read the data, and compare. After a mismatch, which a
-//! write in between may cause, the data is read again while writers wait. So it is if the chunk has given up a slot meanwhile:
-//! that may hold another chunk's block by now, which can match the checksum. Invariants: `replicas_identical`.
+//! Mending is no change: it writes what the checksum says. Invariants: `replicas_identical`.
 
 mod copying;
-mod scanning;
-mod sums;
+mod reads;
 mod writing;
 
-use super::checksum;
+use super::checksum::{self, DAMAGED};
 use super::history::{History, MapId};
-use super::map::{Map, Parts, Place, Run, Slot, Start, part_of, parts_of};
-use super::slabs::Slabs;
-use super::{Patience, StoreError, block_io};
+use super::map::{Map, PART_BLOCKS, Place, Run, Slot, Start, part_of};
+use super::slot_io::{Address, Miss, Page, Stored};
+use super::{SlotIo, StoreError};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use spline_types::{ChunkId, ChunkRange, Era, Extent};
 use std::collections::BTreeSet;
-use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use sums::Sums;
 
-pub use copying::Blocks;
-pub use scanning::PartHash;
+pub use reads::{Blocks, PartHash};
 pub use writing::Damaged;
 pub(super) use writing::partial_blocks;
 
@@ -67,8 +58,8 @@ pub enum Merge {
 pub struct Changes {
     /// Slots that no map has any more. The last checkpoint may still name them.
     pub left: Mutex<Vec<Slot>>,
-    /// First slots of the slabs that were written.
-    pub slabs: Mutex<BTreeSet<u32>>,
+    /// The pages of checksums whose slots were written.
+    pub pages: Mutex<BTreeSet<Page>>,
 }
 
 /// Pieces of a chunk in which replicas are compared and copied.
@@ -87,13 +78,8 @@ pub struct Summary {
 
 struct State {
     map: Arc<Map>,
-    sums: Sums,
-    /// Parts that were changed since the last checkpoint began.
-    changed: Parts,
     /// `None` after a change.
     summary: Option<Summary>,
-    /// The chunk is gone, and its slots may belong to others.
-    removed: bool,
     /// The block that [`Chunk::watch`] was last called for.
     watched: Option<u32>,
     /// Blocks for which a peer's bytes are out of date: the watched one if it was written since, and damaged ones written in part.
@@ -102,52 +88,31 @@ struct State {
     doubtful: BTreeSet<u32>,
 }
 
-/// Where blocks lay at one moment, and their checksums.
-struct Located {
-    runs: Vec<Run>,
-    sums: Vec<u32>,
-    releases: u64,
-}
-
 /// A chunk.
 pub struct Chunk {
     id: ChunkId,
     /// As [`MapId::until`].
     until: Era,
-    slabs: Arc<Slabs>,
+    io: Arc<SlotIo>,
     changes: Arc<Changes>,
     state: RwLock<State>,
     /// How often it has given up slots.
     releases: AtomicU64,
-    /// When the chunk was last used, in the cache's ticks.
-    pub used: AtomicU64,
-    /// Whether the cache knows that its checksums are in memory.
-    pub is_cached: AtomicBool,
 }
 
 impl Chunk {
     /// Makes a chunk from its map, whose slots have a name for it.
-    pub fn new(id: impl Into<MapId>, map: Arc<Map>, slabs: &Arc<Slabs>, changes: &Arc<Changes>) -> Self {
+    pub fn new(id: impl Into<MapId>, map: Arc<Map>, io: &Arc<SlotIo>, changes: &Arc<Changes>) -> Self {
         let MapId { chunk: id, until } = id.into();
-        let state = State {
-            map,
-            sums: Sums::default(),
-            changed: Parts::default(),
-            summary: None,
-            removed: false,
-            watched: None,
-            overlaid: BTreeSet::new(),
-            doubtful: BTreeSet::new(),
-        };
+        let state =
+            State { map, summary: None, watched: None, overlaid: BTreeSet::new(), doubtful: BTreeSet::new() };
         Self {
             id,
             until,
-            slabs: Arc::clone(slabs),
+            io: Arc::clone(io),
             changes: Arc::clone(changes),
             state: RwLock::new(state),
             releases: AtomicU64::default(),
-            used: AtomicU64::default(),
-            is_cached: AtomicBool::default(),
         }
     }
 
@@ -156,105 +121,37 @@ impl Chunk {
         self.id
     }
 
-    /// Reads a range. Blocks that are not there read as zeros.
-    ///
-    /// # Errors
-    /// `Corrupt` if a block does not match its checksum or the disk can not read it; `WouldBlock` with
-    /// [`Patience::Inline`] if the disk is needed.
-    pub fn read(&self, range: ChunkRange, patience: Patience) -> Result<Vec<u8>, StoreError> {
-        let blocks = blocks_of(range);
-        // The data is read without the lock, because usually nothing writes these blocks at the same time.
-        let located = self.locate_all(&blocks, patience)?;
-        if let Some(data) = self.read_unlocked(&located, &blocks, patience)? {
-            return Ok(cut(data, range, &blocks));
-        }
-        if patience == Patience::Inline {
-            return Err(StoreError::WouldBlock);
-        }
-        let state = self.with_sums(&blocks, patience)?;
-        match self.read_runs(&state.map.runs(blocks.clone()), &blocks, state.sums.of(&blocks), patience)? {
-            Ok(data) => Ok(cut(data, range, &blocks)),
-            Err(block) => Err(StoreError::Corrupt { chunk: self.key(), block }),
-        }
-    }
-
-    fn locate_all(&self, blocks: &Range<u32>, patience: Patience) -> Result<Located, StoreError> {
-        let state = self.with_sums(blocks, patience)?;
-        let (runs, sums) = (state.map.runs(blocks.clone()), state.sums.of(blocks).to_vec());
-        Ok(Located { runs, sums, releases: self.releases.load(Ordering::SeqCst) })
-    }
-
-    /// Returns `None` if a block does not match its checksum, or if its slot may belong to another chunk by now.
-    fn read_unlocked(
-        &self,
-        located: &Located,
-        blocks: &Range<u32>,
-        patience: Patience,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
-        let data = self.read_runs(&located.runs, blocks, &located.sums, patience)?;
-        Ok(data.ok().filter(|_| self.releases.load(Ordering::SeqCst) == located.releases))
-    }
-
     /// Tells reads under way that a slot is given up. Called under the exclusive lock, before the slot's name can end.
     fn note_release(&self) {
         self.releases.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Reads whole blocks and compares checksums. The inner error is the first block that does not match.
-    fn read_runs(
-        &self,
-        runs: &[Run],
-        blocks: &Range<u32>,
-        sums: &[u32],
-        patience: Patience,
-    ) -> Result<Result<Vec<u8>, u32>, StoreError> {
-        // Most large reads are of one run. It can be read without filling the memory with zeros first.
-        let whole = match (runs, patience) {
-            ([Run { start: Start::At(slot, skip), .. }], Patience::Blocking) => self
-                .locate(*slot, *skip, patience)?
-                .and_then(|(file, at)| block_io::read_new(&file, blocks.len() * BLOCK, at)),
-            _ => None,
+    /// Returns those of some blocks of one part that are there, from memory.
+    fn stored(&self, map: &Map, blocks: &Range<u32>) -> Result<Vec<(u32, Stored)>, StoreError> {
+        let there = || blocks.clone().filter(|block| map.has(*block));
+        let (Some(first), Some(last)) = (there().next(), there().next_back()) else { return Ok(Vec::new()) };
+        let count = (last - first + 1) as usize;
+
+        let stored = match map.place(part_of(first)) {
+            Place::At(slot) => self.io.cached(Address::new(slot, first % PART_BLOCKS), count)?,
+            Place::Nowhere | Place::Lost => vec![Stored { bytes: None, sum: DAMAGED }; count],
         };
-        let is_read = whole.is_some();
-        let mut data = whole.unwrap_or_else(|| vec![0; blocks.len() * BLOCK]);
-        for Run { blocks: run, start } in runs {
-            let part = &mut data
-                [(run.start - blocks.start) as usize * BLOCK..(run.end - blocks.start) as usize * BLOCK];
-            // To the caller, unreadable data is the same as wrong data.
-            let unreadable = match start {
-                Start::Nowhere => continue,
-                Start::Lost => Some(0),
-                Start::At(..) if is_read => None,
-                Start::At(slot, skip) => match self.locate(*slot, *skip, patience)? {
-                    Some((file, at)) => block_io::read_all(&file, part, at, patience)?,
-                    None => Some(0),
-                },
-            };
-            if let Some(skip) = unreadable {
-                let block = run.start + skip;
-                tracing::error!(chunk = %self.id, block, "the disk can not read a block");
-                return Ok(Err(block));
-            }
-            for (block, bytes) in run.clone().zip(part.chunks_exact(BLOCK)) {
-                if checksum::of_block(self.id, block, bytes) != sums[(block - blocks.start) as usize] {
-                    return Ok(Err(block));
-                }
-            }
-        }
-        Ok(Ok(data))
+        Ok((first..).zip(stored).filter(|(block, _)| map.has(*block)).collect())
     }
 
-    /// Returns the file that has a slot, and where the block after the first `skip` is in it. `None` if the slot was given
-    /// up meanwhile and its slab was deleted.
-    fn locate(
-        &self,
-        slot: Slot,
-        skip: u32,
-        patience: Patience,
-    ) -> Result<Option<(Arc<std::fs::File>, u64)>, StoreError> {
-        let Some(slab) = self.slabs.find(slot) else { return Ok(None) };
-        let file = self.slabs.file(&slab, patience)?;
-        Ok(Some((file, slab.data_at(slot) + u64::from(skip) * BLOCK as u64)))
+    /// Returns the checksums of some blocks, from memory. Those of blocks that are not there have no meaning.
+    fn sums(&self, map: &Map, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
+        let (mut sums, mut missed) = (Vec::with_capacity(blocks.len()), BTreeSet::new());
+        for Run { blocks, start } in map.runs(blocks) {
+            match start {
+                Start::At(slot, skip) => match self.io.sums(Address::new(slot, skip), blocks.len()) {
+                    Ok(found) => sums.extend(found),
+                    Err(_) => missed.extend(Address::new(slot, skip).pages(blocks.len())),
+                },
+                Start::Nowhere | Start::Lost => sums.extend(blocks.map(|_| DAMAGED)),
+            }
+        }
+        if missed.is_empty() { Ok(sums) } else { Err(StoreError::Missed(Miss::Pages(missed))) }
     }
 
     /// Returns the allocation of a range, as extents that cover it exactly.
@@ -294,14 +191,6 @@ impl Chunk {
         Arc::clone(&self.shared().map)
     }
 
-    /// As [`Chunk::map`].
-    ///
-    /// # Errors
-    /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
-    pub fn map_within(&self, patience: Patience) -> Result<Arc<Map>, StoreError> {
-        Ok(Arc::clone(&self.shared_within(patience)?.map))
-    }
-
     /// Replaces eras and cover.
     pub fn set_history(&self, history: History) {
         Arc::make_mut(&mut self.exclusive().map).history = history;
@@ -327,18 +216,10 @@ impl Chunk {
         }
     }
 
-    /// Returns the map as it is now, for a checkpoint that begins, and whether the checkpoint must write the checksums.
-    pub fn capture(&self) -> (Arc<Map>, bool) {
-        let mut state = self.exclusive();
-        let is_changed = !std::mem::take(&mut state.changed).is_empty();
-        (Arc::clone(&state.map), is_changed || !state.doubtful.is_empty())
-    }
-
     /// Ends the use of the chunk. Returns its slots, each with the name that the chunk had for it.
     pub fn remove(&self) -> Vec<Slot> {
         let mut state = self.exclusive();
         self.note_release();
-        state.removed = true;
         state.summary = None;
         state.doubtful.clear();
         let map = std::mem::take(&mut state.map);
@@ -346,14 +227,10 @@ impl Chunk {
     }
 
     /// Returns another chunk with the same content. Both name its slots, so each changes only its own copies.
-    ///
-    /// # Errors
-    /// If the checksums can not be written.
-    pub fn fork(&self, id: MapId, changes: &Arc<Changes>) -> io::Result<Self> {
-        let mut state = self.exclusive();
-        self.save_sums(&mut state)?;
-        self.slabs.add_names(state.map.slots().map(|(_, slot)| slot));
-        Ok(Self::new(id, Arc::clone(&state.map), &self.slabs, changes))
+    pub fn fork(&self, id: MapId, changes: &Arc<Changes>) -> Self {
+        let state = self.shared();
+        self.io.slabs.add_names(state.map.slots().map(|(_, slot)| slot));
+        Self::new(id, Arc::clone(&state.map), &self.io, changes)
     }
 
     /// Whether there are blocks that match no checksum, and that a later log entry may still explain.
@@ -361,61 +238,45 @@ impl Chunk {
         !self.shared().doubtful.is_empty()
     }
 
-    /// Marks all blocks that no entry has explained as damaged. Called when the log has been applied again.
-    pub fn end_doubts(&self) {
-        let mut state = self.exclusive();
+    /// Marks all blocks that no entry has explained as damaged, and returns the pages with the marks. Called when the log has been applied
+    /// again.
+    pub fn end_doubts(&self) -> Vec<Page> {
+        let (mut state, mut pages) = (self.exclusive(), Vec::new());
         for block in std::mem::take(&mut state.doubtful) {
             tracing::error!(chunk = %self.id, block, "a part of the block was written, and the rest of it is damaged");
-            if let Place::At(slot) = state.map.place(part_of(block)) {
-                self.note_written(&mut state, part_of(block), slot, false);
-            }
-            state.sums.set(block, checksum::DAMAGED);
-            state.summary = None;
+            pages.extend(self.mark_damaged(&mut state, block));
         }
+        pages
     }
 
-    /// Writes the checksums to the slabs. [`Slabs::sync`] then makes them durable.
-    ///
-    /// # Errors
-    /// If writing fails.
-    pub fn persist(&self) -> io::Result<()> {
-        self.save_sums(&mut self.exclusive())
+    fn mark_damaged(&self, state: &mut State, block: u32) -> Option<Page> {
+        let Place::At(slot) = state.map.place(part_of(block)) else { return None };
+        self.io.set_sums(Address::new(slot, block % PART_BLOCKS), &[DAMAGED]);
+        self.note_written(state, slot);
+        Some(Page::of(slot))
     }
 
-    /// Frees the memory that the checksums take, after they were written. Does nothing if the chunk is in use.
-    ///
-    /// # Errors
-    /// If writing fails.
-    pub fn shed(&self) -> io::Result<()> {
-        let Ok(mut state) = self.state.try_write() else { return Ok(()) };
-        self.save_sums(&mut state)?;
-        // `end_doubts` needs them, and can not read them again.
-        if state.doubtful.is_empty() {
-            state.sums = Sums::default();
-        }
-        Ok(())
-    }
-
-    /// Returns the digests of the checksums. Blocks.
+    /// Returns the digests of the checksums.
     ///
     /// # Errors
     /// If the checksums can not be read.
-    pub fn summary(&self) -> Result<Summary, StoreError> {
-        if let Some(summary) = self.shared().summary {
-            return Ok(summary);
-        }
-        let blocks = 0..CHUNK_BLOCKS;
-        let mut state = self.exclusive();
-        self.load_sums(&mut state, &blocks, Patience::Blocking)?;
-        let table = state.sums.of(&blocks);
-        let piece = |piece: usize| {
-            let first = piece as u32 * PIECE_BLOCKS;
-            checksum::piece_digest(&state.map, table, first..first + PIECE_BLOCKS)
+    pub async fn summary(&self) -> Result<Summary, StoreError> {
+        let summary = || {
+            let mut state = self.exclusive();
+            if let Some(summary) = state.summary {
+                return Ok(summary);
+            }
+
+            let table = self.sums(&state.map, 0..CHUNK_BLOCKS)?;
+            let piece = |piece: usize| {
+                let first = piece as u32 * PIECE_BLOCKS;
+                checksum::piece_digest(&state.map, &table, first..first + PIECE_BLOCKS)
+            };
+            let summary =
+                Summary { digest: checksum::digest(&state.map, &table), pieces: std::array::from_fn(piece) };
+            Ok(*state.summary.insert(summary))
         };
-        let summary =
-            Summary { digest: checksum::digest(&state.map, table), pieces: std::array::from_fn(piece) };
-        state.summary = Some(summary);
-        Ok(summary)
+        self.io.retry(summary).await
     }
 
     /// The number of blocks of a range that are there.
@@ -428,19 +289,26 @@ impl Chunk {
     ///
     /// # Errors
     /// If its checksum can not be read.
-    pub fn is_unknown(&self, block: u32) -> Result<bool, StoreError> {
-        Ok(self.with_sums(&(block..block + 1), Patience::Blocking)?.is_unknown(block))
+    pub async fn is_unknown(&self, block: u32) -> Result<bool, StoreError> {
+        self.io.retry(|| self.is_unknown_in(&self.shared(), block)).await
     }
 
-    /// Returns a digest of the checksums; `None` if that is not known of every block. Blocks.
+    fn is_unknown_in(&self, state: &State, block: u32) -> Result<bool, StoreError> {
+        Ok(state.is_unknown(block, self.sums(&state.map, block..block + 1)?[0]))
+    }
+
+    /// Returns a digest of the checksums; `None` if that is not known of every block.
     ///
     /// # Errors
     /// If the checksums can not be read.
-    pub fn content_digest(&self) -> Result<Option<u64>, StoreError> {
-        let blocks = 0..CHUNK_BLOCKS;
-        let state = self.with_sums(&blocks, Patience::Blocking)?;
-        let is_known = !blocks.clone().any(|block| state.is_unknown(block));
-        Ok(is_known.then(|| checksum::content_digest(self.id, &state.map, state.sums.of(&blocks))))
+    pub async fn content_digest(&self) -> Result<Option<u64>, StoreError> {
+        let digest = || {
+            let state = self.shared();
+            let table = self.sums(&state.map, 0..CHUNK_BLOCKS)?;
+            let is_known = !(0..).zip(&table).any(|(block, sum)| state.is_unknown(block, *sum));
+            Ok(is_known.then(|| checksum::content_digest(self.id, &state.map, &table)))
+        };
+        self.io.retry(digest).await
     }
 
     /// Starts to note whether `block` is written, and which unknown blocks are written in part. Called before a peer is asked for them.
@@ -450,34 +318,6 @@ impl Chunk {
         state.overlaid.clear();
     }
 
-    /// Returns the state with the checksums of `blocks` in memory.
-    fn with_sums(
-        &self,
-        blocks: &Range<u32>,
-        patience: Patience,
-    ) -> Result<RwLockReadGuard<'_, State>, StoreError> {
-        loop {
-            let state = self.shared_within(patience)?;
-            if state.sums.has(&parts_of(blocks)) {
-                return Ok(state);
-            }
-            drop(state);
-            let mut state = match patience {
-                Patience::Inline => self.state.try_write().map_err(|_| StoreError::WouldBlock)?,
-                Patience::Blocking => self.exclusive(),
-            };
-            self.load_sums(&mut state, blocks, patience)?;
-        }
-    }
-
-    /// A writer may hold the lock while it waits for the disk.
-    fn shared_within(&self, patience: Patience) -> Result<RwLockReadGuard<'_, State>, StoreError> {
-        match patience {
-            Patience::Inline => self.state.try_read().map_err(|_| StoreError::WouldBlock),
-            Patience::Blocking => Ok(self.shared()),
-        }
-    }
-
     fn shared(&self) -> RwLockReadGuard<'_, State> {
         self.state.read().expect("no panic under the lock")
     }
@@ -485,17 +325,11 @@ impl Chunk {
     fn exclusive(&self) -> RwLockWriteGuard<'_, State> {
         self.state.write().expect("no panic under the lock")
     }
-
-    /// Notes that the chunk was used, for the cache.
-    pub fn touch(&self, tick: u64) {
-        self.used.store(tick, Ordering::Relaxed);
-    }
 }
 
 impl State {
-    fn is_unknown(&self, block: u32) -> bool {
-        let is_damaged = self.sums.get(block) == checksum::DAMAGED || self.doubtful.contains(&block);
-        self.map.has(block) && is_damaged
+    fn is_unknown(&self, block: u32, sum: u32) -> bool {
+        self.map.has(block) && (sum == DAMAGED || self.doubtful.contains(&block))
     }
 }
 
@@ -503,16 +337,6 @@ impl State {
 fn blocks_of(range: ChunkRange) -> Range<u32> {
     let start = range.offset() / CHUNK_BLOCK_BYTES;
     start..range.end().div_ceil(CHUNK_BLOCK_BYTES).max(start)
-}
-
-/// Cuts the bytes of `range` out of those of whole `blocks`.
-fn cut(mut data: Vec<u8>, range: ChunkRange, blocks: &Range<u32>) -> Vec<u8> {
-    let skip = (range.offset() - blocks.start * CHUNK_BLOCK_BYTES) as usize;
-    if skip > 0 {
-        data.drain(..skip);
-    }
-    data.truncate(range.length() as usize);
-    data
 }
 
 #[cfg(test)]

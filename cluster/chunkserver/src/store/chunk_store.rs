@@ -15,15 +15,17 @@ mod views;
 
 pub use changing::{Change, Placed};
 pub use space::Need;
+pub use views::Viewed;
 
 use super::chunk::{Changes, Chunk, Damaged, Merge};
 use super::history::MapId;
 use super::map::{Map, Slot};
-use super::{Disk, Patience, StoreError, Visit};
+use super::slot_io::Page;
+use super::{Disk, SlotIo, StoreError};
+use bytes::Bytes;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkId, ChunkIndex, ChunkRange, CopysetId, Era, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Zeros are written in steps of this many bytes, a multiple of the block size.
@@ -50,35 +52,49 @@ pub struct ChunkStore {
 /// What a checkpoint must make durable, captured by [`ChunkStore::unsynced`].
 pub struct Unsynced {
     disk: Arc<Disk>,
-    /// Chunks that have changed.
-    chunks: Vec<Arc<Chunk>>,
-    slabs: BTreeSet<u32>,
+    /// Chunks with doubtful blocks.
+    doubtful: Vec<Arc<Chunk>>,
+    pages: BTreeSet<Page>,
     left: Mutex<Vec<Slot>>,
     /// The maps of all chunks.
     pub maps: Maps,
 }
 
+/// A chunk that is looked at by work which goes through all chunks. The checksums that this reads leave memory when it is dropped.
+pub struct Visit {
+    chunk: Arc<Chunk>,
+    io: Arc<SlotIo>,
+    /// Its pages that were not in memory before.
+    cold: BTreeSet<Page>,
+}
+
+impl std::ops::Deref for Visit {
+    type Target = Chunk;
+
+    fn deref(&self) -> &Chunk {
+        &self.chunk
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        self.cold.iter().for_each(|page| self.io.evict(*page));
+    }
+}
+
 impl Unsynced {
     /// Marks unexplained blocks as damaged. Called if the checkpoint covers all entries that are applied again after a
     /// start.
-    pub fn end_doubts(&self) {
-        self.chunks.iter().for_each(|chunk| chunk.end_doubts());
+    pub fn end_doubts(&mut self) {
+        self.pages.extend(self.doubtful.iter().flat_map(|chunk| chunk.end_doubts()));
     }
 
-    /// Writes checksums, which is the first of three steps. Blocks.
+    /// Makes everything durable that the maps name.
     ///
     /// # Errors
-    /// If the disk fails or the machine lacks something. It may be called again.
-    pub fn persist(&self) -> io::Result<()> {
-        self.chunks.iter().try_for_each(|chunk| chunk.persist())
-    }
-
-    /// Makes everything durable that the maps name. Blocks.
-    ///
-    /// # Errors
-    /// If the disk fails. The data may then be lost.
-    pub fn sync(&self) -> io::Result<()> {
-        self.disk.slabs.sync(&self.slabs)
+    /// `Short`, after which it may be called again. `Io`, after which the data may be lost.
+    pub async fn persist(&self) -> Result<(), StoreError> {
+        self.disk.io.persist(&self.pages).await
     }
 
     /// Ends the names of slots that only the checkpoint before had. Called once the new one, or a newer one, is durable.
@@ -94,7 +110,7 @@ impl ChunkStore {
     pub fn new(disk: Arc<Disk>, copyset: CopysetId, maps: &Maps) -> Self {
         let changes = Arc::default();
         let chunk = |(id, map): (&MapId, &Arc<Map>)| {
-            (*id, Arc::new(Chunk::new(*id, Arc::clone(map), &disk.slabs, &changes)))
+            (*id, Arc::new(Chunk::new(*id, Arc::clone(map), &disk.io, &changes)))
         };
         let chunks = RwLock::new(maps.iter().map(chunk).collect());
         Self { disk, copyset, changes, chunks, turn: Mutex::default(), counted: Mutex::default() }
@@ -107,23 +123,12 @@ impl ChunkStore {
 
     /// Makes a chunk that does not belong to the store. The slots in `map` have a name for it.
     pub fn chunk(&self, id: impl Into<MapId>, map: Arc<Map>) -> Arc<Chunk> {
-        Arc::new(Chunk::new(id, map, &self.disk.slabs, &self.changes))
+        Arc::new(Chunk::new(id, map, &self.disk.io, &self.changes))
     }
 
     /// Returns a copy of a chunk that does not belong to the store, and does not change with it. No data is copied.
-    ///
-    /// # Errors
-    /// If the checksums can not be written.
-    pub fn fork(&self, chunk: &Chunk) -> io::Result<Arc<Chunk>> {
-        self.fork_as(chunk, chunk.key())
-    }
-
-    /// As [`ChunkStore::fork`], for another map of the same chunk.
-    ///
-    /// # Errors
-    /// If the checksums can not be written.
-    pub fn fork_as(&self, chunk: &Chunk, id: MapId) -> io::Result<Arc<Chunk>> {
-        chunk.fork(id, &self.changes).map(Arc::new)
+    pub fn fork(&self, chunk: &Chunk, id: MapId) -> Arc<Chunk> {
+        Arc::new(chunk.fork(id, &self.changes))
     }
 
     /// Whether the chunk exists.
@@ -168,28 +173,25 @@ impl ChunkStore {
     ///
     /// # Errors
     /// As [`Chunk::read`].
-    pub fn read(
-        &self,
-        id: impl Into<MapId>,
-        range: ChunkRange,
-        patience: Patience,
-    ) -> Result<Vec<u8>, StoreError> {
-        self.read_from(self.find(id.into()).as_ref(), range, patience)
+    pub async fn read(&self, id: impl Into<MapId>, range: ChunkRange) -> Result<Bytes, StoreError> {
+        self.read_from(self.get(id).as_deref(), range, false).await
     }
 
-    /// Reads a range of a chunk that was looked up before.
+    /// Reads a range of a chunk that was looked up before. If many guests may read it, it `is_hot`.
     ///
     /// # Errors
     /// As [`Chunk::read`].
-    pub fn read_from(
+    pub async fn read_from(
         &self,
-        chunk: Option<&Arc<Chunk>>,
+        chunk: Option<&Chunk>,
         range: ChunkRange,
-        patience: Patience,
-    ) -> Result<Vec<u8>, StoreError> {
-        let Some(chunk) = chunk else { return Ok(vec![0; range.length() as usize]) };
-        self.disk.note_use(chunk);
-        let read = chunk.read(range, patience);
+        is_hot: bool,
+    ) -> Result<Bytes, StoreError> {
+        let read = match chunk {
+            None => Ok(vec![0; range.length() as usize].into()),
+            Some(chunk) if is_hot => Box::pin(chunk.read_cached(range)).await,
+            Some(chunk) => chunk.read(range).await,
+        };
         if let Err(StoreError::Corrupt { block, chunk: id }) = &read {
             self.disk.damaged.inc();
             tracing::error!(chunk = %id, block, copyset = %self.copyset, "block is damaged, this replica does not serve it");
@@ -197,16 +199,24 @@ impl ChunkStore {
         read
     }
 
-    /// As [`Chunk::fill_unknown`]. Blocks.
+    /// As [`Chunk::fill_unknown`]. Returns how many blocks are sound again.
     ///
     /// # Errors
-    /// `Io`.
-    pub fn fill_unknown(&self, chunk: &Chunk, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
-        let _still = self.still();
-        let filled = chunk.fill_unknown(first, bytes)?;
-        if filled > 0 {
-            self.remove_if_empty(chunk);
-        }
+    /// `Short`; `Io`.
+    pub async fn fill_unknown(&self, chunk: &Chunk, first: u32, bytes: &Bytes) -> Result<usize, StoreError> {
+        let mut filled = 0;
+        let fill = || {
+            let _still = self.still();
+            let outcome = chunk.fill_unknown(first, bytes, &mut filled);
+            if filled > 0 {
+                self.remove_if_empty(chunk);
+            }
+            outcome
+        };
+        let io = &self.disk.io;
+        io.until_room(false).await?;
+        io.persist(&io.retry(|| chunk.prefill_unknown(first, bytes)).await?).await?;
+        io.retry(fill).await?;
         Ok(filled)
     }
 
@@ -218,11 +228,10 @@ impl ChunkStore {
         &self,
         id: ChunkId,
         range: ChunkRange,
-        payload: &[u8],
+        payload: &Bytes,
         merge: Merge,
-        patience: Patience,
     ) -> Result<(), StoreError> {
-        self.change(id, |chunk| chunk.write(range, payload, merge, patience))
+        self.change(id, |chunk| chunk.write(range, payload, merge))
     }
 
     /// As [`Chunk::put_parts`]. The chunk is created if it does not exist.
@@ -245,23 +254,16 @@ impl ChunkStore {
     /// Makes a range zeros and keeps its space allocated. The chunk is created if it does not exist.
     ///
     /// # Errors
-    /// As [`ChunkStore::write`]. `WouldBlock` with `Inline` if the range is longer than 1 MiB.
-    pub fn write_zeroes(
-        &self,
-        id: ChunkId,
-        range: ChunkRange,
-        merge: Merge,
-        patience: Patience,
-    ) -> Result<(), StoreError> {
-        if patience == Patience::Inline && range.length() > ZEROS_STEP {
-            return Err(StoreError::WouldBlock);
-        }
+    /// As [`ChunkStore::write`].
+    pub fn write_zeroes(&self, id: ChunkId, range: ChunkRange, merge: Merge) -> Result<(), StoreError> {
         let mut at = range.offset();
         while at < range.end() {
             let end = (at / ZEROS_STEP + 1) * ZEROS_STEP;
             let length = end.min(range.end()) - at;
             let Some(part) = ChunkRange::new(at, length) else { break };
-            self.change(id, |chunk| chunk.write(part, &ZEROS[..length as usize], merge, patience))?;
+            self.change(id, |chunk| {
+                chunk.write(part, &Bytes::from_static(&ZEROS[..length as usize]), merge)
+            })?;
             at += length;
         }
         Ok(())
@@ -271,19 +273,13 @@ impl ChunkStore {
     ///
     /// # Errors
     /// As [`Chunk::discard`].
-    pub fn discard(
-        &self,
-        id: ChunkId,
-        range: ChunkRange,
-        merge: Merge,
-        patience: Patience,
-    ) -> Result<(), StoreError> {
-        let Some(chunk) = self.find(id.into()) else { return Ok(()) };
+    pub fn discard(&self, id: ChunkId, range: ChunkRange, merge: Merge) -> Result<(), StoreError> {
+        let Some(chunk) = self.get(id) else { return Ok(()) };
         if range == ChunkRange::whole() && chunk.map().history.cover.is_none() {
             self.remove(id);
             return Ok(());
         }
-        self.change(id, |chunk| chunk.discard(range, merge, patience))
+        self.change(id, |chunk| chunk.discard(range, merge))
     }
 
     /// Removes every chunk of a volume, and its snapshots.
@@ -319,16 +315,11 @@ impl ChunkStore {
     pub fn unsynced(&self) -> Unsynced {
         let _still = self.still();
         let left = std::mem::take(&mut *self.changes.left.lock().expect("no panic under the lock"));
-        let (mut chunks, mut maps) = (Vec::new(), Maps::new());
-        for (id, chunk) in &*self.shared() {
-            let (map, is_changed) = chunk.capture();
-            maps.insert(*id, map);
-            if is_changed {
-                chunks.push(Arc::clone(chunk));
-            }
-        }
-        let slabs = std::mem::take(&mut *self.changes.slabs.lock().expect("no panic under the lock"));
-        Unsynced { disk: Arc::clone(&self.disk), chunks, slabs, left: Mutex::new(left), maps }
+        let pages = std::mem::take(&mut *self.changes.pages.lock().expect("no panic under the lock"));
+        let chunks = self.shared();
+        let maps = chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
+        let doubtful = chunks.values().filter(|chunk| chunk.has_doubts()).cloned().collect();
+        Unsynced { disk: Arc::clone(&self.disk), doubtful, pages, left: Mutex::new(left), maps }
     }
 
     /// Gives all space back. The store must not be used afterwards, and nothing durable may name its chunks.
@@ -339,14 +330,15 @@ impl ChunkStore {
 
     /// Returns a chunk, or `None` if it does not exist.
     pub fn get(&self, id: impl Into<MapId>) -> Option<Arc<Chunk>> {
-        let chunk = self.find(id.into())?;
-        self.disk.note_use(&chunk);
-        Some(chunk)
+        self.shared().get(&id.into()).cloned()
     }
 
-    /// Like [`ChunkStore::get`], for work that goes through all chunks once. It must not push the checksums that guests need out of memory.
+    /// Like [`ChunkStore::get`], for checks. They must not push the checksums that guests need out of memory.
     pub fn visit(&self, id: impl Into<MapId>) -> Option<Visit> {
-        self.find(id.into()).map(Visit)
+        let (chunk, io) = (self.get(id)?, Arc::clone(&self.disk.io));
+        let mut cold: BTreeSet<_> = chunk.map().slots().map(|(_, slot)| Page::of(slot)).collect();
+        cold.retain(|page| !io.has(*page));
+        Some(Visit { chunk, io, cold })
     }
 
     /// The disk that has the chunks.
@@ -369,7 +361,6 @@ impl ChunkStore {
             tracing::error!(chunk = %id, block, copyset = %self.copyset, "a part of a damaged block was written, the block stays damaged");
         }
         if is_new && !chunk.is_empty() {
-            self.disk.note_use(&chunk);
             self.exclusive().insert(id.into(), chunk);
         } else if !is_new {
             self.remove_if_empty(&chunk);
@@ -379,14 +370,10 @@ impl ChunkStore {
 
     fn remove_if_empty(&self, chunk: &Chunk) {
         // It may have been removed before, and a newer one may have its id.
-        let is_current = || self.find(chunk.id().into()).is_some_and(|found| std::ptr::eq(&*found, chunk));
+        let is_current = || self.get(chunk.id()).is_some_and(|found| std::ptr::eq(&*found, chunk));
         if chunk.is_empty() && chunk.map().history.cover.is_none() && is_current() {
             self.remove(chunk.id());
         }
-    }
-
-    fn find(&self, id: MapId) -> Option<Arc<Chunk>> {
-        self.shared().get(&id).cloned()
     }
 
     /// All maps of a volume, in order.

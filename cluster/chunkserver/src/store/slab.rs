@@ -16,15 +16,17 @@
 
 use super::checksum::crc32c;
 use super::map::{PART_BLOCKS, SLOTS_MAX, Slot};
+use super::slot_io::Address;
 use arc_swap::ArcSwapOption;
-use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{Level, Versions};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use tokio::sync::{Mutex, MutexGuard};
 
 /// Versions of the header.
 const VERSIONS: Versions = Versions::new(&[
@@ -84,12 +86,25 @@ pub struct Slab {
     path: PathBuf,
     /// `None` while it is closed.
     file: ArcSwapOption<File>,
-    /// Whether it was written since it was last synced.
-    is_dirty: AtomicBool,
-    /// Held during a sync, so that nobody takes data for durable that is still on its way. Whether one has failed.
-    syncing: Mutex<bool>,
+    /// The number of writes that have ended.
+    writes: AtomicU64,
+    /// How many of them are durable. Held during a sync, so that those who wait meanwhile share the next one.
+    synced: Mutex<u64>,
     /// For each slot, the number of its names.
     names: Box<[AtomicU16]>,
+}
+
+/// A sync of a slab that is under way.
+pub struct Syncing<'a> {
+    synced: MutexGuard<'a, u64>,
+    writes: u64,
+}
+
+impl Syncing<'_> {
+    /// Notes that the writes before it are durable.
+    pub fn succeeded(mut self) {
+        *self.synced = self.writes;
+    }
 }
 
 impl Slab {
@@ -98,7 +113,11 @@ impl Slab {
     /// # Errors
     /// If the file can not be read. `InvalidData` if its header is damaged, `Unsupported` if a newer build has made it.
     pub fn open(path: &Path, kind: Kind, first: u32) -> io::Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        let file = File::options().read(true).write(true).open(path)?;
+        spline_disk::wait_for_writes(&file);
+        // Without this, reading the header would fill the page cache with what follows it.
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+
         let slots = match kind {
             Kind::Chunk => STEP,
             Kind::Made => {
@@ -112,7 +131,8 @@ impl Slab {
         let slab = Self::of(path, kind, first, slots);
         // The files of chunks are opened when they are needed, because there are many of them.
         if kind == Kind::Made {
-            slab.file.store(Some(Arc::new(file)));
+            drop(file);
+            slab.reopen()?;
         }
         Ok(slab)
     }
@@ -139,8 +159,8 @@ impl Slab {
             kind,
             path: path.to_owned(),
             file: ArcSwapOption::empty(),
-            is_dirty: AtomicBool::default(),
-            syncing: Mutex::default(),
+            writes: AtomicU64::default(),
+            synced: Mutex::default(),
             names,
         }
     }
@@ -155,20 +175,12 @@ impl Slab {
         self.file.load_full()
     }
 
-    /// Opens the file once more. The kernel reports data that it could not write once for each open file.
-    ///
-    /// # Errors
-    /// If it can not be opened.
-    pub fn open_again(&self) -> io::Result<File> {
-        OpenOptions::new().read(true).write(true).open(&self.path)
-    }
-
-    /// Opens the file if it is closed.
+    /// Opens the file for direct IO. Blocks.
     ///
     /// # Errors
     /// If it can not be opened.
     pub fn reopen(&self) -> io::Result<Arc<File>> {
-        let file = Arc::new(self.open_again()?);
+        let file = Arc::new(spline_disk::open_direct(&self.path)?);
         self.file.store(Some(Arc::clone(&file)));
         Ok(file)
     }
@@ -178,29 +190,21 @@ impl Slab {
         self.file.store(None);
     }
 
-    /// Notes that the file was written.
-    pub fn soil(&self) {
-        if !self.is_dirty.load(Ordering::Relaxed) {
-            self.is_dirty.store(true, Ordering::Release);
-        }
+    /// Notes that a write has ended.
+    pub fn note_write(&self) {
+        self.writes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Makes everything written so far durable.
-    ///
-    /// # Errors
-    /// If the disk fails. The data may then be lost, even if a second attempt succeeds.
-    pub fn sync(&self) -> io::Result<()> {
-        let mut has_failed = self.syncing.lock().expect("no panic under the lock");
-        if *has_failed {
-            return Err(io::Error::other("an earlier sync has failed"));
-        }
-        if !self.is_dirty.swap(false, Ordering::AcqRel) {
-            return Ok(());
-        }
-        // A file is closed only after it was synced.
-        let synced = self.file().map_or_else(|| self.reopen(), Ok).and_then(|file| file.sync_data());
-        *has_failed = synced.is_err();
-        synced
+    /// Waits for the turn to sync the file. Returns `None` if all writes that had ended before this call are durable by then.
+    pub async fn begin_sync(&self) -> Option<Syncing<'_>> {
+        let needed = self.writes.load(Ordering::Acquire);
+        let synced = self.synced.lock().await;
+        (*synced < needed).then(|| Syncing { synced, writes: self.writes.load(Ordering::Acquire) })
+    }
+
+    /// Where a block begins.
+    pub fn block_at(&self, block: Address) -> u64 {
+        self.data_at(block.slot()) + u64::from(block.skip() * CHUNK_BLOCK_BYTES)
     }
 
     /// Where the data of a slot begins.

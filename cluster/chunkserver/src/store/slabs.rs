@@ -2,7 +2,7 @@
 //!
 //! Called by [`super::chunk`], which takes slots and gives them back. Must not know: chunks, copysets, the log.
 //! [`space`] decides which slots to take, [`making`] makes slabs before they are needed, [`reservation`] refuses changes
-//! for which there is no room, [`files`] syncs.
+//! for which there is no room, [`files`] opens them.
 //!
 //! *free_without_names*: a slot is free when nothing names it. Names are counted in memory. At a start everything
 //! that has names claims its slots, and only then does [`Slabs::serve`] let others have the rest. A name that a
@@ -39,6 +39,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// How long a caller waits for the thread to make a slab, or to find that there is no room. Much longer than a busy
 /// disk needs, because a caller that gives up treats the disk as full.
@@ -56,16 +57,6 @@ const FILES_MIN: usize = 8;
 
 /// For measurements only: with a file of this name among the slabs, sparse ones stay sparse. Writes to them may find no room.
 pub const SPARSE_MARK: &str = "sparse-for-tests";
-
-/// How urgently a slot is needed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Taking {
-    /// Only if one is free.
-    Ready,
-    /// For a logged change, which can not be refused any more: wait until a slab is made or can not be made. It may take
-    /// some of the disk's last space.
-    Owed,
-}
 
 /// What the log on the same disk needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -115,14 +106,17 @@ pub struct Slabs {
     /// For each [`STEP`] slots the slab that has them.
     table: ArcSwap<Vec<Option<Arc<Slab>>>>,
     state: Mutex<State>,
+    /// Wakes the thread that makes slabs.
     changed: Condvar,
+    /// Wakes the changes that wait for slots.
+    refilled: Notify,
     /// Slots that nothing uses, and that will be free after the next checkpoint.
     ending: AtomicU64,
     /// Slots that the log names.
     logged: AtomicU64,
     /// Whether a change was sent away because only checkpoints will make room for it.
     asked: AtomicBool,
-    /// Why a sync has failed, if one has.
+    /// Why the disk has lost data, if it has.
     failed: tokio::sync::watch::Sender<Option<String>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Open files of chunks, oldest first, and how many there may be.
@@ -236,6 +230,7 @@ impl Slabs {
             table: ArcSwap::default(),
             state: Mutex::new(State { next, incomplete, ..State::default() }),
             changed: Condvar::new(),
+            refilled: Notify::new(),
             ending: AtomicU64::default(),
             logged: AtomicU64::default(),
             asked: AtomicBool::default(),
@@ -287,41 +282,65 @@ impl Slabs {
         }
         state.serves = true;
         drop(state);
-        self.changed.notify_all();
+        self.notify();
     }
 
-    /// Takes a free slot for `part` of a chunk, if possible `wanted`. It has one name.
-    ///
-    /// # Errors
-    /// `WouldBlock` if none is free and `taking` does not allow to wait; `Short` if no slab can be made now; `Io`.
-    pub fn take(&self, wanted: Option<Slot>, part: usize, taking: Taking) -> Result<Slot, StoreError> {
+    /// Takes a free slot for `part` of a chunk, if possible `wanted`. It has one name. Returns `None` if none is free.
+    pub fn take(&self, wanted: Option<Slot>, part: usize) -> Option<Slot> {
         let mut state = self.lock();
-        if state.space.free() == 0 {
-            self.changed.notify_all();
-            if taking == Taking::Ready {
-                return Err(StoreError::WouldBlock);
-            }
-            // An earlier refusal does not count, because a caller that waits may get more of the disk.
-            let before = state.refusals;
-            state.owed += 1;
-            let pending =
-                |state: &mut State| state.space.free() == 0 && state.refusals == before && !state.stopping;
-            let waited = self.changed.wait_timeout_while(state, TAKE_WAIT, pending);
-            state = waited.expect("no panic under the lock").0;
-            state.owed -= 1;
-        }
         let taken = state.space.take(wanted, part);
         // Named under the lock, so that the slab is not deleted.
-        if let Some(slot) = taken {
-            self.add_names([slot]);
-        }
+        self.add_names(taken);
         let is_scarce = state.space.free() < self.wanted_free();
-        let why = state.refused.unwrap_or(Refused::Short(Shortage::Space));
         drop(state);
+
         if is_scarce {
             self.changed.notify_all();
         }
-        Ok(taken.ok_or(why)?)
+        taken
+    }
+
+    /// Waits until `count` slots are free for a logged change. That can not be refused any more, so it may get some of the disk's last
+    /// space.
+    ///
+    /// # Errors
+    /// `Short` if no slab can be made now; `Io`.
+    pub async fn until_free(&self, count: u64) -> Result<(), StoreError> {
+        struct Owed<'a>(&'a Slabs);
+        impl Drop for Owed<'_> {
+            fn drop(&mut self) {
+                self.0.lock().owed -= 1;
+            }
+        }
+
+        // An earlier refusal does not count, because a caller that waits may get more of the disk.
+        let before = {
+            let mut state = self.lock();
+            state.owed += 1;
+            state.refusals
+        };
+        let _owed = Owed(self);
+        self.changed.notify_all();
+
+        let is_pending =
+            |state: &State| state.space.free() < count && state.refusals == before && !state.stopping;
+        let waiting = async {
+            loop {
+                let refilled = self.refilled.notified();
+                if !is_pending(&self.lock()) {
+                    break;
+                }
+                refilled.await;
+            }
+        };
+        let _ = tokio::time::timeout(TAKE_WAIT, waiting).await;
+
+        let state = self.lock();
+        if state.space.free() >= count {
+            Ok(())
+        } else {
+            Err(state.refused.unwrap_or(Refused::Short(Shortage::Space)).into())
+        }
     }
 
     /// Gives slots another name each.
@@ -341,7 +360,7 @@ impl Slabs {
         let mut state = self.lock();
         free.into_iter().for_each(|slot| state.space.give(slot));
         drop(state);
-        self.changed.notify_all();
+        self.notify();
     }
 
     /// Whether a slot has more than one name. It must then not be changed.
@@ -384,11 +403,16 @@ impl Slabs {
     /// Ends the thread, and waits for its end. Free slots can still be taken.
     pub fn stop(&self) {
         self.lock().stopping = true;
-        self.changed.notify_all();
+        self.notify();
         let thread = self.thread.lock().expect("no panic under the lock").take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the thread that makes slabs has panicked");
         }
+    }
+
+    fn notify(&self) {
+        self.changed.notify_all();
+        self.refilled.notify_waiters();
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -1,7 +1,7 @@
 //! Work that waits because the machine lacks something. The log says once when this begins and once when it
 //! ends, however many replicas wait.
 //!
-//! Called by the state machine, whose entries and checkpoints can not be refused. Must not know: what they are.
+//! Called by the state machine and the flusher, whose work can not be refused. Must not know: what it is.
 
 use spline_process::shortage::Shortage;
 use std::sync::{Mutex, MutexGuard};
@@ -31,6 +31,11 @@ impl Waits {
     /// Whether any work waits until `shortage` ends.
     pub fn any(&self, shortage: Shortage) -> bool {
         self.counts()[shortage as usize] > 0
+    }
+
+    /// A shortage for whose end work waits.
+    pub fn first(&self) -> Option<Shortage> {
+        Shortage::ALL.into_iter().find(|shortage| self.any(*shortage))
     }
 
     fn counts(&self) -> MutexGuard<'_, [usize; Shortage::ALL.len()]> {

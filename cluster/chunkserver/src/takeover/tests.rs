@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::state_machine::Found;
-use crate::store::slabs::tests::opened;
-use crate::store::{ChunkStore, Disk, Patience, StoreError, checksum};
+use crate::store::slot_io::tests::{Running, wait};
+use crate::store::{ChunkStore, Disk, StoreError, checksum};
 use prometheus_client::metrics::counter::Counter;
 use spline_types::{ChunkIndex, ChunkRange, ClusterLevel, VolumeId};
 
@@ -99,15 +99,15 @@ fn chunks_lie_where_they_lay() {
         assert_eq!(names(&replica), ["checkpoint"]);
         assert_eq!(names(&dir.path().join("pool")), ["chunk-00000000", "chunk-00000200"]);
     }
-    let slabs = opened(&dir.path().join("pool"), 1, 0);
-    let disk = Disk::new(slabs, 8, Counter::default(), ClusterLevel::default());
+    let running = Running::open(&dir.path().join("pool"), 0);
+    let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
     let found = Found::load(&disk, COPYSET, &replica).expect("loads");
     disk.slabs.serve(true);
     assert_eq!(found.meta.position.map(|position| position.index), Some(3));
     let store = ChunkStore::new(disk, COPYSET, &found.meta.maps);
     let read = |index, block: u32| {
         let range = ChunkRange::new(block * 4096, 4096).expect("inside");
-        store.read(id(index), range, Patience::Blocking)
+        wait(store.read(id(index), range)).map(Vec::from)
     };
     assert_eq!(read(0, 4095).expect("reads"), [1; 4096]);
     assert_eq!(read(0, 0).expect("the newer header counts"), [0; 4096]);

@@ -2,7 +2,6 @@
 
 use spline_chunkserver::annex::Parts;
 use spline_chunkserver::store::map::Slot;
-use spline_chunkserver::store::slabs::Taking;
 use spline_chunkserver::store::{Maps, Slabs};
 use spline_raft::Bulk;
 use spline_types::ChunkId;
@@ -18,7 +17,7 @@ impl Audit {
     /// Finds the free slots by taking them all. The slabs are of no use afterwards.
     pub(crate) fn new(slabs: &Slabs) -> Self {
         slabs.stop();
-        let free = std::iter::from_fn(|| slabs.take(None, 0, Taking::Ready).ok());
+        let free = std::iter::from_fn(|| slabs.take(None, 0));
         Self { slots: free.map(|slot| (slot.0, None)).collect() }
     }
 

@@ -4,11 +4,9 @@
 
 use crate::fuse;
 use crate::recording::{Image, Recording};
-use rand::RngExt;
-use rand::rngs::StdRng;
 use spline_harness::tool::Tool;
 use std::ffi::CString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
@@ -74,24 +72,6 @@ impl Drop for Device {
     fn drop(&mut self) {
         // After a panic it is still mounted, and the directory could not be removed.
         self.unmount(libc::MNT_DETACH);
-    }
-}
-
-/// Writes a part of each slab from the page cache to the disk, as the kernel may at any time. By itself it waits for
-/// longer than a test runs, and small writes would always be lost.
-pub(crate) fn write_back(dir: &Path, rng: &mut StdRng) {
-    for entry in fs::read_dir(dir.join("pool")).expect("lists") {
-        let file = match File::open(entry.expect("entry").path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            file => file.expect("opens"),
-        };
-        // With the checksums, which lie at the start, or without them.
-        let from = if rng.random() { 0 } else { rng.random_range(0..256 << 10) };
-        let bytes = 1 << rng.random_range(14..25);
-        // SAFETY: the call takes no pointer, and the descriptor is open.
-        let done =
-            unsafe { libc::sync_file_range(file.as_raw_fd(), from, bytes, libc::SYNC_FILE_RANGE_WRITE) };
-        check("write back", done);
     }
 }
 

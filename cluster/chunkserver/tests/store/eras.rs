@@ -163,15 +163,29 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_mended() {
         write(copyset, era(1), 0, 1).await.expect("writes");
         let (part, slot) = store.get(chunk(0)).expect("exists").map().slots().next().expect("has one");
         let slab = store.disk().slabs.find(slot).expect("is there");
-        slab.open_again().expect("opens").write_all_at(&[9], slab.data_at(slot)).expect("flips");
+        store.disk().io.flush().await.expect("flushes");
+        std::fs::File::options()
+            .write(true)
+            .open(slab.path())
+            .expect("opens")
+            .write_all_at(&[9], slab.data_at(slot))
+            .expect("flips");
         write(copyset, era(2), PART, 2).await.expect("shares the slot");
         write(copyset, era(3), BLOCK, 3).await.expect("copies the slot");
         let (block, maps) = (part as u32 * PART / BLOCK, store.keys());
-        let is_damaged =
-            |id: &_| !store.get(*id).expect("exists").verify(block..block + 2).expect("reads").is_empty();
+        let is_damaged = |id: &_| {
+            !crate::wait(store.get(*id).expect("exists").verify(block..block + 2)).expect("reads").is_empty()
+        };
         for (mended, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
             assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), damaged);
-            assert!(store.get(mended).expect("exists").mend(block, &[1; BLOCK as usize]).expect("mends"));
+            assert!(
+                store
+                    .get(mended)
+                    .expect("exists")
+                    .mend(block, &vec![1; BLOCK as usize].into())
+                    .await
+                    .expect("mends")
+            );
         }
         for view in [snapshot(1), snapshot(2), era(3)] {
             assert_eq!(read(copyset, view, 0).await, Ok(1));

@@ -6,7 +6,7 @@ use crate::volume::Volume;
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use spline_chunkserver::store::{Chunk, Patience};
+use spline_chunkserver::store::Chunk;
 use std::cell::OnceCell;
 use std::path::Path;
 use std::rc::Rc;
@@ -91,9 +91,9 @@ impl History {
     pub(crate) fn check(&self, index: u64, chunk: &Chunk) {
         let id = chunk.id();
         let state = &self.states[index as usize][id.index.get() as usize];
-        let found = chunk.read(window(), Patience::Blocking).expect("a chunk reads");
+        let found = crate::wait(chunk.read(window())).expect("a chunk reads");
         assert!(found == state.content, "wrong data: chunk={id} index={index}");
-        let digest = chunk.summary().expect("sums up").digest;
+        let digest = crate::wait(chunk.summary()).expect("sums up").digest;
         assert_eq!(digest, *state.digest.get_or_init(|| digest), "digests differ: chunk={id} index={index}");
     }
 

@@ -22,7 +22,7 @@ mod volume;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -45,6 +45,12 @@ fn seeded() -> StdRng {
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().expect("a runtime")
+}
+
+/// Waits for a future, also inside a task.
+fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(runtime);
+    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join()).expect("does not panic")
 }
 
 /// Waits for a condition. It looks often, because each of many thousand starts waits here.

@@ -66,7 +66,7 @@ impl Model {
                 let store = &replica.shared.store;
                 let living = store.get(chunk(rng.random_range(0..CHUNKS)));
                 if let Some(living) = living.filter(|_| replica.applied >= self.newest[who]) {
-                    replica.kept.push((replica.applied, store.fork(&living).expect("forks")));
+                    replica.kept.push((replica.applied, store.fork(&living, living.key())));
                 }
                 self.drop_kept(who, rng.random_range(1..=KEPT_MAX));
             }

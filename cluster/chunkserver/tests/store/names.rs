@@ -37,7 +37,8 @@ fn used(replica: &Replica) -> u64 {
 fn first_slot(replica: &Replica) -> impl Fn(u64, &[u8]) + use<> {
     let slot = parts(&**replica.entries()[0].command.apart.get().expect("lies in a slot").1).slots[0];
     let slab = replica.slabs().find(slot).expect("is there");
-    let (file, start) = (slab.open_again().expect("opens"), slab.data_at(slot));
+    let (file, start) =
+        (std::fs::File::options().write(true).open(slab.path()).expect("opens"), slab.data_at(slot));
     move |at, bytes| file.write_all_at(bytes, start + at).expect("writes")
 }
 

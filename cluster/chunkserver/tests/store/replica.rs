@@ -2,8 +2,8 @@
 
 use crate::audit::Audit;
 use crate::change::{Entry, chunk, window};
-use crate::server::{open_disk, short_log};
-use crate::until;
+use crate::server::{io_thread, open_disk, short_log};
+use crate::{until, wait};
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::annex::LargeWrites;
@@ -11,7 +11,8 @@ use spline_chunkserver::command::encode_answer;
 use spline_chunkserver::state_machine::incoming::Arriving;
 use spline_chunkserver::state_machine::meta::Meta;
 use spline_chunkserver::state_machine::{CopysetMachine, Found, Shared};
-use spline_chunkserver::store::{Chunk, Patience, Slabs, StoreError};
+use spline_chunkserver::store::{Chunk, Slabs, StoreError};
+use spline_disk::IoThread;
 use spline_raft::wal::{Wal, WalDone, WalEntry};
 use spline_raft::{Checkpoint, CheckpointJob, GroupId, LogPosition, SnapshotSource, StateMachine, WalConfig};
 use spline_types::{CopysetId, Level};
@@ -38,6 +39,7 @@ pub(crate) struct Replica {
     pub(crate) kept: Vec<(u64, Arc<Chunk>)>,
     /// A checkpoint that has begun.
     job: Option<(u64, Box<dyn CheckpointJob>)>,
+    _io: IoThread,
 }
 
 impl Replica {
@@ -53,17 +55,19 @@ impl Replica {
     }
 
     pub(crate) async fn open(dir: &Path) -> Self {
+        let io = io_thread();
         // Without a cache, entries are read back from their slots.
-        let config = WalConfig { cache_bytes: 0, ..short_log() };
+        let config = WalConfig { cache_bytes: 0, ..short_log(&io) };
         let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("the log opens");
-        let (disk, metrics) = open_disk(dir);
-        wal.attach(Arc::new(LargeWrites::new(&disk.slabs, &metrics))).expect("attaches");
+        let (disk, metrics) = open_disk(dir, &io);
+        wal.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
         let found = Found::load(&disk, COPYSET, dir).expect("loads");
         disk.slabs.serve(true);
         until("free slots", async || disk.slabs.usage().free > 0).await;
         let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
         let machine = CopysetMachine::new(Arc::clone(&shared));
-        let mut replica = Self { wal, shared, machine, logged: 0, applied: 0, kept: Vec::new(), job: None };
+        let mut replica =
+            Self { wal, shared, machine, logged: 0, applied: 0, kept: Vec::new(), job: None, _io: io };
         let committed = replica.entries().into_iter().rfind(|entry| entry.header != STALE);
         replica.logged = committed.map_or(0, |entry| entry.index);
         replica.follow_checkpoint();
@@ -97,7 +101,7 @@ impl Replica {
     }
 
     pub(crate) fn read(&self, number: usize) -> Result<Vec<u8>, StoreError> {
-        self.shared.store.read(chunk(number), window(), Patience::Blocking)
+        wait(self.shared.store.read(chunk(number), window())).map(Vec::from)
     }
 
     /// Logs committed changes, in place of stale ones.
@@ -176,11 +180,11 @@ impl Replica {
         audit.maps("a chunk", &self.shared.store.unsynced().maps);
         audit.maps("an arriving chunk", &Arriving::load(dir, COPYSET, meta.position).expect("loads").maps);
         for (_, chunk) in &self.kept {
-            audit.maps("a kept map", &[(chunk.key(), chunk.capture().0)].into());
+            audit.maps("a kept map", &[(chunk.key(), chunk.map())].into());
         }
     }
 
-    /// Starts again as after `kill -9`: the kernel still has all that was written.
+    /// Starts again as after `kill -9`: the write buffer is lost, and no block is torn.
     pub(crate) async fn restart(self) -> Self {
         let dir = self.shared.dir.clone();
         self.stop();

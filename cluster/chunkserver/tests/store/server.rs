@@ -6,6 +6,7 @@
 use crate::audit::Audit;
 use crate::until;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::annex::LargeWrites;
 use spline_chunkserver::copyset::{Copyset, ServerState, host_of, node_of};
@@ -13,7 +14,8 @@ use spline_chunkserver::copysets::Copysets;
 use spline_chunkserver::metrics::Metrics;
 use spline_chunkserver::state_machine::meta::Meta;
 use spline_chunkserver::store::slabs::{Claim, Limits};
-use spline_chunkserver::store::{Disk, Slabs};
+use spline_chunkserver::store::{Disk, Slabs, SlotIo};
+use spline_disk::{Engine, IoThread};
 use spline_raft::{Annex, Bulk, LogCommand, RaftConfig, RaftHost, WalConfig};
 use spline_types::{ChunkserverId, ClusterLevel, CopysetId, Level, ReplicaId};
 use spline_wire::Identity;
@@ -25,17 +27,35 @@ use std::sync::{Arc, Mutex, Weak};
 pub(crate) const COPYSETS: [CopysetId; 2] = [CopysetId::new(1), CopysetId::new(2)];
 const ID: ChunkserverId = ChunkserverId::new(1);
 
-pub(crate) fn short_log() -> WalConfig {
-    WalConfig { segment_bytes: 256 << 10, limit_bytes: 512 << 10, ..WalConfig::default() }
+/// Starts an IO thread. `SPLINE_DISK=threads` makes all tests do without io_uring.
+pub(crate) fn io_thread() -> IoThread {
+    let is_pool = std::env::var("SPLINE_DISK").is_ok_and(|engine| engine == "threads");
+    IoThread::start("io", if is_pool { Engine::Threads } else { Engine::IoUring }).expect("starts")
+}
+
+pub(crate) fn short_log(io: &IoThread) -> WalConfig {
+    WalConfig {
+        segment_bytes: 256 << 10,
+        limit_bytes: 512 << 10,
+        queue: Some(io.queue().clone()),
+        ..WalConfig::default()
+    }
 }
 
 /// Opens the slabs of a data directory. There is little room, so that a free slot is soon used again.
-pub(crate) fn open_disk(dir: &Path) -> (Arc<Disk>, Arc<Metrics>) {
+pub(crate) fn open_disk(dir: &Path, io: &IoThread) -> (Arc<Disk>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::register(&mut Registry::default()));
     let limits = Limits { spare_chunks: 1, capacity: 32 << 20, files: 8 };
     let slabs = Slabs::open(&dir.join("pool"), limits, ClusterLevel::default(), Claim::default);
     let damaged = metrics.checksum_errors.clone();
-    (Disk::new(slabs.expect("the slabs open"), 8, damaged, ClusterLevel::default()), metrics)
+    (
+        Disk::new(
+            SlotIo::start(slabs.expect("the slabs open"), io.queue().clone(), 0),
+            damaged,
+            ClusterLevel::default(),
+        ),
+        metrics,
+    )
 }
 
 /// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can not change.
@@ -53,6 +73,7 @@ pub(crate) struct Server {
     annex: Arc<Watched>,
     pub(crate) state: Arc<ServerState>,
     pub(crate) metrics: Arc<Metrics>,
+    _io: IoThread,
 }
 
 impl Server {
@@ -75,12 +96,12 @@ impl Server {
     }
 
     async fn open(dir: &Path) -> Self {
-        let config = RaftConfig { wal: short_log(), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
+        let io = io_thread();
+        let config = RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
-        let (disk, metrics) = open_disk(dir);
-        let annex =
-            Arc::new(Watched { real: LargeWrites::new(&disk.slabs, &metrics), named: Mutex::default() });
-        host.attach(annex.clone()).expect("attaches");
+        let (disk, metrics) = open_disk(dir, &io);
+        let annex = Arc::new(Watched { real: LargeWrites::new(&disk.io, &metrics), named: Mutex::default() });
+        host.attach(annex.clone());
         let state = Arc::new(ServerState::new(host.clone(), Identity::default()));
         let copysets =
             Copysets::new(host, disk, Arc::clone(&state), Arc::clone(&metrics), dir.join("copysets"), ID);
@@ -90,7 +111,7 @@ impl Server {
             bulk.read().expect("the log names only data that is there");
         }
         copysets.start_found().await.expect("starts");
-        Self { copysets, annex, state, metrics }
+        Self { copysets, annex, state, metrics, _io: io }
     }
 
     /// Waits until the copysets would answer reads.
@@ -142,7 +163,10 @@ impl Annex for Watched {
         self.real.bulk(command)
     }
 
-    fn place(&self, parts: &[(&LogCommand, Range<usize>)]) -> Vec<Option<Arc<dyn Bulk>>> {
+    fn place<'a>(
+        &'a self,
+        parts: &'a [(&LogCommand, Range<usize>)],
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>> {
         self.real.place(parts)
     }
 

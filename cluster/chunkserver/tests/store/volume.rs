@@ -11,7 +11,6 @@ use rand::rngs::StdRng;
 use spline_chunkserver::command::{Command, encode_eras};
 use spline_chunkserver::copyset::{Outcome, viewing};
 use spline_chunkserver::state_machine::Shared;
-use spline_chunkserver::store::Patience;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Cover, Epoch, Era, Fault, Invalid, View, VolumeId,
@@ -179,7 +178,7 @@ impl Volume {
             self.unchanged_is_equal(shared, *era)?;
         }
         for id in shared.store.keys().into_iter().filter(|id| id.chunk.volume >= Self::first().id) {
-            let serves = shared.store.visit(id).expect("is there").map().history.since..id.until;
+            let serves = shared.store.get(id).expect("is there").map().history.since..id.until;
             let is_needed = if id.is_kept() {
                 self.living.iter().any(|era| serves.contains(era))
             } else {
@@ -196,7 +195,7 @@ impl Volume {
         let read = |number| {
             let mut command = self.command(number, ChunkOp::Read, window(), snapshot.unwrap_or(Era::FIRST));
             command.view.snapshot = snapshot.is_some();
-            viewing::answer(&shared.store, &command, Patience::Blocking)
+            crate::wait(viewing::answer(&shared.store, &command))
         };
         let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else { bail!("the answer has no cover") };
         let cover = take_cover(&mut cover)?;
@@ -213,7 +212,7 @@ impl Volume {
     fn unchanged_is_equal(&self, shared: &Shared, era: Era) -> anyhow::Result<()> {
         let half = window().length() as usize / 2;
         for (base, old) in self.snapshots.range(..era).rev().take(8) {
-            let changes = shared.store.changes(self.id, era, *base)?;
+            let changes = shared.store.changes(self.id, era, *base);
             for (number, eighth) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
                 let backed_up = match changes.iter().find(|chunk| chunk.index.get() as usize == number) {
                     Some(chunk) if (chunk.changed >> eighth) & 1 == 0 => old.data[number].clone(),

@@ -5,6 +5,7 @@ mod damaged_block;
 mod file_descriptor_limit;
 mod lost_replica;
 mod maintenance;
+mod partial_writes;
 mod rebuilds;
 mod scrub;
 mod swapped_disks;

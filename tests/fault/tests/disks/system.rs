@@ -1,4 +1,5 @@
 //! Tests that mount a small file system.
 
 mod disk_full;
+mod file_systems;
 mod random_faults;

@@ -64,11 +64,11 @@ pub(super) struct Manifest {
 
 impl Entry {
     /// Returns one bit for each piece of `chunk` that may differ from the sender's. The chunk has all changes up to `index`.
-    pub(super) fn wrong_in(&self, chunk: &Chunk, index: u64) -> Result<u32, StoreError> {
+    pub(super) async fn wrong_in(&self, chunk: &Chunk, index: u64) -> Result<u32, StoreError> {
         if chunk.parts() == 0 {
             return Ok(self.pieces);
         }
-        let here = chunk.summary()?.pieces;
+        let here = chunk.summary().await?.pieces;
         let is_wrong = |piece: &usize| {
             self.digests[*piece] != here[*piece]
                 || ((self.pieces >> piece) & 1 == 1
@@ -192,13 +192,13 @@ impl Manifest {
 }
 
 pub(super) fn encode_item(Blocks { sums, data }: &Blocks) -> Bytes {
-    let mut out = Vec::with_capacity(4 + sums.len() * 8 + data.len());
+    let mut out = Vec::with_capacity(4 + sums.len() * (8 + CHUNK_BLOCK_BYTES as usize));
     put_count(&mut out, sums.len());
     for (block, sum) in sums {
         out.put_u32_le(*block);
         out.put_u32_le(*sum);
     }
-    out.put_slice(data);
+    data.iter().for_each(|piece| out.put_slice(piece));
     out.into()
 }
 

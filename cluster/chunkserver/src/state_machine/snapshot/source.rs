@@ -11,11 +11,10 @@ use super::manifest::{Entry, Manifest, encode_item};
 use super::sharing::{Recipe, take_apart};
 use crate::fence::FenceTable;
 use crate::state_machine::meta::Meta;
-use crate::state_machine::{Shared, blocking, index_of};
-use crate::store::chunk::{PIECE_BLOCKS, PIECES, Summary};
+use crate::state_machine::{Shared, index_of};
+use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
 use crate::store::map::{Map, Slot};
-use crate::store::threads::will_wait;
-use crate::store::{Chunk, MapId, Slabs, StoreError};
+use crate::store::{Chunk, MapId, Slabs};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSource};
@@ -29,8 +28,8 @@ use std::sync::atomic::Ordering;
 pub struct Source {
     shared: Arc<Shared>,
     manifest: Manifest,
-    /// Until the manifest is made. An error must not reach raft earlier, because it would stop the replica.
-    chunks: io::Result<Vec<Captured>>,
+    /// Until the manifest is made.
+    chunks: Option<Vec<Captured>>,
     /// What is yet to be sent, by its number in the manifest.
     unsent: BTreeMap<u32, Content>,
 }
@@ -76,11 +75,8 @@ impl Source {
 
     fn at(shared: Arc<Shared>, position: Option<LogPosition>, fence: FenceTable) -> Self {
         let keys = shared.store.keys();
-        let chunks = will_wait(|| {
-            keys.chunk_by(|one, next| one.chunk == next.chunk)
-                .map(|family| capture(&shared, family))
-                .collect()
-        });
+        let families = keys.chunk_by(|one, next| one.chunk == next.chunk);
+        let chunks = Some(families.map(|family| capture(&shared, family)).collect());
         Self {
             shared,
             manifest: Manifest { position, fence, chunks: Vec::new() },
@@ -100,19 +96,19 @@ fn is_plain(shared: &Shared, key: MapId) -> bool {
         .map(|eras| eras.era);
     !key.is_kept()
         && era <= Some(Era::FIRST)
-        && shared.store.visit(key).is_none_or(|chunk| chunk.map().history.is_plain())
+        && shared.store.get(key).is_none_or(|chunk| chunk.map().history.is_plain())
 }
 
 /// `apply` waits for this, so it only names the slots.
-fn capture(shared: &Shared, family: &[MapId]) -> io::Result<Captured> {
+fn capture(shared: &Shared, family: &[MapId]) -> Captured {
     if let [key] = family
         && is_plain(shared, *key)
     {
-        return Ok(Captured::Plain(key.chunk));
+        return Captured::Plain(key.chunk);
     }
     let (mut keys, mut maps, mut slots) = (Vec::new(), Vec::<Arc<Map>>::new(), Vec::new());
-    for chunk in family.iter().filter_map(|key| shared.store.visit(*key)) {
-        let map = chunk.saved_map()?;
+    for chunk in family.iter().filter_map(|key| shared.store.get(*key)) {
+        let map = chunk.map();
         let is_new = |(part, _): &(usize, Slot)| {
             maps.last().is_none_or(|older| older.place(*part) != map.place(*part))
         };
@@ -122,60 +118,71 @@ fn capture(shared: &Shared, family: &[MapId]) -> io::Result<Captured> {
     }
     let slabs = Arc::clone(&shared.store.disk().slabs);
     slabs.add_names(slots.iter().copied());
-    Ok(Captured::Exact { keys, maps, names: Arc::new(Names(slabs, slots)) })
+    Captured::Exact { keys, maps, names: Arc::new(Names(slabs, slots)) }
 }
 
 impl Content {
-    /// A plain chunk that was discarded meanwhile counts as empty. The log will discard it on the receiver too. Blocks.
-    fn read<T: Default>(
-        &self,
-        shared: &Shared,
-        read: impl FnOnce(&Chunk) -> Result<T, StoreError>,
-    ) -> io::Result<T> {
+    /// Returns the chunk to read. A plain one that was discarded meanwhile is `None`. The log will discard it on the receiver too.
+    fn open(&self, shared: &Shared) -> io::Result<Option<Arc<Chunk>>> {
         match self {
             Self::Share { .. } if shared.starved.load(Ordering::Acquire) => {
                 Err(io::Error::other("writes need the space that this copy holds, it begins again"))
             }
-            Self::Share { key, share, .. } => Ok(read(&shared.store.chunk(*key, Arc::clone(share)))?),
-            Self::Plain(id) => {
-                let found = shared.store.get(*id).map_or_else(|| Ok(T::default()), |chunk| read(&chunk))?;
-                if !is_plain(shared, (*id).into()) {
-                    return Err(io::Error::other(format!(
-                        "a volume has got its first snapshot, the copy begins again: chunk={id}"
-                    )));
-                }
-                Ok(found)
+            Self::Share { key, share, .. } => Ok(Some(shared.store.chunk(*key, Arc::clone(share)))),
+            Self::Plain(id) => Ok(shared.store.get(*id)),
+        }
+    }
+
+    /// Checks that what was just read may be sent.
+    fn ensure_valid(&self, shared: &Shared) -> io::Result<()> {
+        match self {
+            Self::Plain(id) if !is_plain(shared, (*id).into()) => Err(io::Error::other(format!(
+                "a volume has got its first snapshot, the copy begins again: chunk={id}"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Captured {
+    /// The maps to send.
+    fn into_contents(self) -> Vec<(MapId, Content, Option<Recipe>)> {
+        match self {
+            Self::Plain(id) => vec![(id.into(), Content::Plain(id), None)],
+            Self::Exact { keys, maps, names } => {
+                let content = |(key, (share, recipe))| {
+                    (
+                        key,
+                        Content::Share { key, share: Arc::new(share), _names: Arc::clone(&names) },
+                        Some(recipe),
+                    )
+                };
+                keys.into_iter().zip(take_apart(&maps)).map(content).collect()
             }
         }
     }
 }
 
-/// Lists chunks for a snapshot that covers the log up to `index`. Reads all their checksums. Blocks.
-fn list(shared: &Shared, chunks: Vec<Captured>, index: u64) -> io::Result<(Vec<Entry>, Vec<Content>)> {
+/// Lists chunks for a snapshot that covers the log up to `index`. Reads all their checksums.
+async fn list(shared: &Shared, chunks: Vec<Captured>, index: u64) -> io::Result<(Vec<Entry>, Vec<Content>)> {
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
-    let mut add = |id: MapId, content: Content, recipe: Option<Recipe>| {
-        let Summary { digest, pieces: digests } = content.read(shared, Chunk::summary)?;
-        let pieces = digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
-        // The receiver gets later changes from the log.
-        let changed = Some(shared.ages().of(id.chunk).map(|changed| changed.min(index)));
-        if pieces != 0 || recipe.is_some() {
-            entries.push(Entry { id, digest, pieces, digests, changed, recipe });
-            contents.push(content);
-        }
-        io::Result::Ok(())
-    };
-    for chunk in chunks {
-        match chunk {
-            Captured::Plain(id) => add(id.into(), Content::Plain(id), None)?,
-            Captured::Exact { keys, maps, names } => {
-                for (key, (share, recipe)) in keys.into_iter().zip(take_apart(&maps)) {
-                    add(
-                        key,
-                        Content::Share { key, share: Arc::new(share), _names: Arc::clone(&names) },
-                        Some(recipe),
-                    )?;
-                }
+    for captured in chunks {
+        for (id, content, recipe) in captured.into_contents() {
+            let Summary { digest, pieces: digests } = match content.open(shared)? {
+                Some(chunk) => chunk.summary().await?,
+                None => Summary::default(),
+            };
+            content.ensure_valid(shared)?;
+
+            let pieces = digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
+            // The receiver gets later changes from the log.
+            let changed = Some(shared.ages().of(id.chunk).map(|changed| changed.min(index)));
+            if pieces != 0 || recipe.is_some() {
+                entries.push(Entry { id, digest, pieces, digests, changed, recipe });
+                contents.push(content);
             }
+            // The checksums may all be in memory.
+            tokio::task::yield_now().await;
         }
     }
     Ok((entries, contents))
@@ -183,27 +190,29 @@ fn list(shared: &Shared, chunks: Vec<Captured>, index: u64) -> io::Result<(Vec<E
 
 impl SnapshotSource for Source {
     fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
-        let (shared, manifest) = (Arc::clone(&self.shared), std::mem::take(&mut self.manifest));
-        let chunks = std::mem::replace(&mut self.chunks, Err(io::Error::other("a manifest is made once")));
         Box::pin(async move {
-            let listed = blocking(move || {
-                let (chunks, contents) = list(&shared, chunks?, index_of(manifest.position))?;
-                Ok((Manifest { chunks, ..manifest }.encode(shared.copyset), contents))
-            });
-            let (bytes, contents) = listed.await?;
+            let chunks = self.chunks.take().ok_or_else(|| io::Error::other("a manifest is made once"))?;
+            let manifest = std::mem::take(&mut self.manifest);
+            let (chunks, contents) = list(&self.shared, chunks, index_of(manifest.position)).await?;
             self.unsent = (0..).zip(contents).collect();
-            Ok(bytes)
+            Ok(Manifest { chunks, ..manifest }.encode(self.shared.copyset))
         })
     }
 
     fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
         // The receiver asks in the order of the manifest.
         self.unsent = self.unsent.split_off(&(item / PIECES));
-        let (content, shared) = (self.unsent.get(&(item / PIECES)).cloned(), Arc::clone(&self.shared));
-        let blocks = item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS;
-        Box::pin(blocking(move || {
+        Box::pin(async move {
+            let content = self.unsent.get(&(item / PIECES));
             let content = content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
-            Ok(encode_item(&content.read(&shared, |chunk| chunk.export(blocks))?))
-        }))
+            let blocks = match content.open(&self.shared)? {
+                Some(chunk) => {
+                    chunk.export(item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS).await?
+                }
+                None => Blocks::default(),
+            };
+            content.ensure_valid(&self.shared)?;
+            Ok(encode_item(&blocks))
+        })
     }
 }

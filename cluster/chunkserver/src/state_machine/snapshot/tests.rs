@@ -4,10 +4,10 @@ use super::*;
 use crate::command::{Command, encode_eras};
 use crate::metrics::Metrics;
 use crate::state_machine::{CopysetMachine, Found};
+use crate::store::Disk;
 use crate::store::history::History;
 use crate::store::map::{Map, Slot};
-use crate::store::slabs::tests::opened;
-use crate::store::{Disk, Patience};
+use crate::store::slot_io::tests::{Running, wait};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use spline_raft::{LogCommand, SnapshotSource, StateMachine};
@@ -81,13 +81,8 @@ impl Log {
 struct Replica {
     machine: CopysetMachine,
     applied: u64,
+    _running: Running,
     dir: Arc<TempDir>,
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        self.machine.shared.store.disk().slabs.stop();
-    }
 }
 
 impl Replica {
@@ -98,14 +93,14 @@ impl Replica {
     }
 
     fn open(dir: Arc<TempDir>) -> Self {
-        let disk =
-            Disk::new(opened(&dir.path().join("pool"), 1, 0), 16, Default::default(), Default::default());
+        let running = Running::open(&dir.path().join("pool"), 0);
+        let disk = Disk::new(Arc::clone(&running.io), Default::default(), Default::default());
         let found = Found::load(&disk, COPYSET, dir.path()).expect("loads");
         disk.slabs.serve(true);
         let (applied, metrics) =
             (index_of(found.meta.position), Arc::new(Metrics::register(&mut Default::default())));
         let shared = Shared::new(COPYSET, dir.path().to_owned(), found, disk, metrics);
-        Self { machine: CopysetMachine::new(Arc::new(shared)), applied, dir }
+        Self { machine: CopysetMachine::new(Arc::new(shared)), applied, _running: running, dir }
     }
 
     fn restart(self) -> Self {
@@ -162,9 +157,7 @@ impl Replica {
         let Shared { store, fence, .. } = &*self.machine.shared;
         let map = |key| {
             let read = |block| {
-                store
-                    .read(key, ChunkRange::new(block * 4096, 1).expect("inside"), Patience::Blocking)
-                    .expect("reads")[0]
+                wait(store.read(key, ChunkRange::new(block * 4096, 1).expect("inside"))).expect("reads")[0]
             };
             (key, store.get(key).expect("exists").map().history.clone(), BLOCKS.map(read))
         };
@@ -273,22 +266,22 @@ async fn equal_digests_alone_keep_no_piece() {
     let manifest = from.source().await.1.manifest().await.expect("lists");
     let entry = Manifest::decode(&manifest, COPYSET).expect("decodes").chunks.remove(0);
     let old = to.machine.shared.store.get(entry.id).expect("exists");
-    assert_eq!(old.summary().expect("sums up").pieces, entry.digests);
-    assert_eq!(Entry { changed: None, ..entry }.wrong_in(&old, to.applied).ok(), Some(1));
+    assert_eq!(old.summary().await.expect("sums up").pieces, entry.digests);
+    assert_eq!(Entry { changed: None, ..entry }.wrong_in(&old, to.applied).await.ok(), Some(1));
 
     to.receive(from.source().await, 1).await.expect("is copied");
     assert_eq!(to.machine.shared.begun.load(std::sync::atomic::Ordering::Acquire), 2, "what peers are told");
 }
 
-#[test]
-fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() {
+#[tokio::test]
+async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() {
     let (to, mut incoming, mut saves) = (Replica::new(), Incoming::default(), 0);
     let Shared { store, dir, .. } = &*to.machine.shared;
     for index in (0..2048).map(ChunkIndex::new) {
         incoming.put(store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default()), store);
     }
     for _ in 0..2048 {
-        incoming.arrived(store, dir, COPYSET).expect("notes");
+        incoming.arrived(store, dir, COPYSET).await.expect("notes");
         saves += u32::from(std::fs::remove_file(dir.join(crate::state_machine::incoming::FILE_NAME)).is_ok());
     }
     assert_eq!(saves, 32);

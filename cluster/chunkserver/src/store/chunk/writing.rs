@@ -1,18 +1,19 @@
 //! Changes of a chunk's content.
 //!
-//! Called by [`super::super::chunk_store`]. A change first finds a slot for each part that it touches: the part's own, or a
-//! new one with a copy if anything else names the old one. Then it writes the data, and last it changes the map. So after an
-//! error the chunk has its old slots. Must not know: which entry asked for the change.
+//! Called by [`super::super::chunk_store`]. A change first finds a slot for each part that it touches: the part's own, or a new one with a
+//! copy if anything else names the old one. Only then does it put its blocks into the write buffer and change the map. So a change that
+//! misses something has changed nothing. Must not know: which entry asked for the change.
 
-use super::sums::gone;
 use super::{BLOCK, Chunk, Merge, State, blocks_of};
-use crate::store::checksum::{self, ZERO_BLOCK};
-use crate::store::map::{Map, PART_BLOCKS, PARTS, Place, Slot, Start, part_of, parts_of, within};
-use crate::store::slabs::Taking;
-use crate::store::{Patience, StoreError, block_io};
+use crate::store::StoreError;
+use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
+use crate::store::history::Moment;
+use crate::store::map::{PART_BLOCKS, PARTS, Parts, Place, Slot, part_of, parts_of, within};
+use crate::store::slot_io::{Address, Miss, Page, Stored};
+use bytes::{Buf, Bytes};
 use spline_types::ChunkRange;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
-use std::io;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -20,111 +21,95 @@ use std::sync::Arc;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Damaged(pub u32);
 
-/// The state of a block after a part was merged into it.
+/// A block after a part was merged into it.
+struct Merged {
+    block: u32,
+    bytes: Bytes,
+    verdict: Verdict,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Merged {
-    /// Sound, with this checksum.
+enum Verdict {
+    /// With this checksum.
     Sound(u32),
-    /// Its other bytes are damaged.
-    Damaged,
-    /// Unchanged: a later entry shows whether it is damaged.
-    Doubtful,
+    /// Its other bytes are damaged, and whether its checksum says so already.
+    Damaged { is_marked: bool },
+    /// It keeps this checksum: a later entry shows whether it is damaged.
+    Doubtful(u32),
 }
 
-/// Where a change writes each part that it touches.
-struct Targets<'a> {
-    chunk: &'a Chunk,
-    /// Part, slot, and whether the slot is new.
-    parts: Vec<(usize, Slot, bool)>,
-}
-
-impl Drop for Targets<'_> {
-    fn drop(&mut self) {
-        // The change failed, so the map does not have the new slots.
-        self.chunk
-            .slabs
-            .end_names(self.parts.iter().filter(|(.., is_new)| *is_new).map(|(_, slot, _)| *slot));
-    }
+/// Where a change writes a part.
+struct Target {
+    part: usize,
+    slot: Slot,
+    /// If the slot is new, the part's other blocks, which it gets.
+    copy: Option<Vec<(u32, Stored)>>,
 }
 
 impl Chunk {
     /// Writes `payload`, which must be as long as `range`. Returns the damaged blocks into which it merged a part.
     ///
     /// # Errors
-    /// `WouldBlock`, before anything is changed. After `Short` and `Io` the range is undefined until the write is applied
-    /// again.
+    /// `Missed`, before any content is changed.
     pub fn write(
         &self,
         range: ChunkRange,
-        payload: &[u8],
+        payload: &Bytes,
         merge: Merge,
-        patience: Patience,
     ) -> Result<Vec<Damaged>, StoreError> {
         debug_assert_eq!(payload.len(), range.length() as usize);
         if range.length() == 0 {
             return Ok(Vec::new());
         }
         let mut state = self.exclusive();
-        let blocks = blocks_of(range);
-        self.load_sums(&mut state, &blocks, patience)?;
-        let (first, last) = (blocks.start, blocks.end - 1);
-        let head_skip = range.offset() as usize % BLOCK;
-        let tail_bytes = range.end() as usize % BLOCK;
-        // Only the first and the last block can be written in part. Those between are written directly from the payload.
-        let mut head = None;
-        let mut tail = None;
-        let mut middle = payload;
-        if head_skip != 0 || (first == last && tail_bytes != 0) {
-            let length = middle.len().min(BLOCK - head_skip);
-            let (part, rest) = middle.split_at(length);
-            head = Some(self.merged(&state, first, head_skip, part, merge, patience)?);
-            middle = rest;
-        }
-        if tail_bytes != 0 && !middle.is_empty() {
-            let (rest, part) = middle.split_at(middle.len() - tail_bytes);
-            tail = Some(self.merged(&state, last, 0, part, merge, patience)?);
-            middle = rest;
-        }
-        let edges = [(first, &head), (last, &tail)];
-        let edges = edges.into_iter().filter_map(|(block, merged)| Some((block, merged.as_ref()?.1)));
-        let edges: Vec<_> = edges.collect();
-        let targets = self.targets(&state, &blocks, patience)?;
-        self.note(&state, &targets, &edges, patience)?;
-        let [head_bytes, tail_bytes] =
-            [&head, &tail].map(|merged| merged.as_ref().map_or(&[][..], |(bytes, _)| bytes.as_slice()));
-        self.put(&mut state, targets, &blocks, [head_bytes, middle, tail_bytes])?;
+        let bytes_of = |from: u32, to: u32| {
+            payload.slice((from - range.offset()) as usize..(to - range.offset()) as usize)
+        };
 
-        let from = first + u32::from(head.is_some());
-        for (block, bytes) in (from..).zip(middle.chunks_exact(BLOCK)) {
-            state.set(block, checksum::of_block(self.id, block, bytes));
+        // Only the first and the last block can be written in part.
+        let merge = |part: ChunkRange| {
+            self.merged(&state, part.offset(), &bytes_of(part.offset(), part.end()), merge)
+        };
+        let edges = partial_blocks(range).map(merge).collect::<Result<Vec<_>, _>>()?;
+        edges.iter().try_for_each(|edge| self.ensure_marked(&mut state, edge))?;
+        let is_new = self.make_own(&mut state, &blocks_of(range))?;
+
+        let whole = range.offset().div_ceil(CHUNK_BLOCK_BYTES)..range.end() / CHUNK_BLOCK_BYTES;
+        if !whole.is_empty() {
+            let data = bytes_of(whole.start * CHUNK_BLOCK_BYTES, whole.end * CHUNK_BLOCK_BYTES);
+            let sums = Vec::from_iter(self.checksums(whole.start, &data));
+            self.put(&mut state, whole.start, data, &sums);
         }
-        let mut damaged = Vec::new();
-        for (block, merged) in edges {
-            match merged {
-                Merged::Sound(sum) => state.set(block, sum),
-                Merged::Doubtful => {
-                    state.doubtful.insert(block);
-                }
-                Merged::Damaged => {
-                    state.set(block, checksum::DAMAGED);
-                    state.overlaid.insert(block);
-                    damaged.push(Damaged(block));
-                }
-            }
-        }
-        Ok(damaged)
+        Ok(edges
+            .into_iter()
+            .filter_map(|edge| self.put_merged(&mut state, is_new(edge.block), edge))
+            .collect())
+    }
+
+    /// Returns what a write of `range` would have to read first, if it were applied at `now`. Only a hint, so that reads can overlap.
+    pub fn misses(&self, range: ChunkRange, now: Moment) -> Vec<Miss> {
+        let (state, blocks) = (self.shared(), blocks_of(range));
+        let mut parts = parts_of(&blocks);
+        let is_copied = |part: &usize| matches!(state.map.place(*part), Place::At(slot) if state.map.history.is_needed(now) || self.io.slabs.is_shared(slot));
+
+        let copies = [parts.next(), parts.next_back()].into_iter().flatten().filter(is_copied);
+        let copies = copies.map(|part| self.other_blocks(&state, part, &blocks));
+        let merges = partial_blocks(range).map(|edge| self.stored(&state.map, &blocks_of(edge)));
+        copies
+            .chain(merges)
+            .filter_map(|found| if let Err(StoreError::Missed(miss)) = found { Some(miss) } else { None })
+            .collect()
     }
 
     /// Puts whole parts, from `first` on, into slots that have their data already. `sums` has the checksums of all blocks.
     pub fn put_parts(&self, first: usize, slots: &[Slot], sums: &[u32]) {
-        self.slabs.add_names(slots.iter().copied());
+        self.io.slabs.add_names(slots.iter().copied());
         let mut state = self.exclusive();
-        state.sums.set_parts(first, sums);
-        for (part, slot) in (first..).zip(slots) {
+        for ((part, slot), sums) in (first..).zip(slots).zip(sums.chunks_exact(PART_BLOCKS as usize)) {
+            self.io.set_sums(Address::new(*slot, 0), sums);
             self.enter(&mut state, part, *slot, u16::MAX, true);
         }
         let blocks = first as u32 * PART_BLOCKS..(first + slots.len()) as u32 * PART_BLOCKS;
-        state.doubtful.retain(|block| !blocks.contains(block));
         state.note_write(&blocks);
     }
 
@@ -133,16 +118,15 @@ impl Chunk {
     ///
     /// # Errors
     /// As [`Chunk::write`].
-    pub fn discard(
-        &self,
-        range: ChunkRange,
-        merge: Merge,
-        patience: Patience,
-    ) -> Result<Vec<Damaged>, StoreError> {
+    pub fn discard(&self, range: ChunkRange, merge: Merge) -> Result<Vec<Damaged>, StoreError> {
         let mut damaged = Vec::new();
         for part in partial_blocks(range) {
             if self.shared().map.has(part.offset() / CHUNK_BLOCK_BYTES) {
-                damaged.extend(self.write(part, &ZERO_BLOCK[..part.length() as usize], merge, patience)?);
+                damaged.extend(self.write(
+                    part,
+                    &Bytes::from_static(&ZERO_BLOCK[..part.length() as usize]),
+                    merge,
+                )?);
             }
         }
         let whole = range.offset().div_ceil(CHUNK_BLOCK_BYTES)..range.end() / CHUNK_BLOCK_BYTES;
@@ -165,9 +149,8 @@ impl Chunk {
         state.summary = None;
         for part in parts_of(&blocks) {
             if state.map.blocks(part) != 0 {
-                state.sums.forget_part(part);
                 self.note_release();
-                self.slabs.end_names(Arc::make_mut(&mut state.map).clear(part, u16::MAX));
+                self.io.slabs.end_names(Arc::make_mut(&mut state.map).clear(part, u16::MAX));
             }
         }
     }
@@ -175,245 +158,257 @@ impl Chunk {
     /// Writes blocks that [`Chunk::export`] returned on another replica, in their order. `data` has all their bytes.
     ///
     /// # Errors
-    /// As [`Chunk::write`].
-    pub fn import(&self, sums: &[(u32, u32)], mut data: &[u8]) -> Result<(), StoreError> {
+    /// `Missed`. It must then be called again.
+    pub fn import(&self, sums: &[(u32, u32)], mut data: Bytes) -> Result<(), StoreError> {
         let mut state = self.exclusive();
-        for run in
-            sums.chunk_by(|(block, ..), (next, ..)| *next == block + 1 && part_of(*next) == part_of(*block))
-        {
-            let range = run[0].0..run[0].0 + run.len() as u32;
-            self.load_sums(&mut state, &range, Patience::Blocking)?;
-            let targets = self.targets(&state, &range, Patience::Blocking)?;
-            let (bytes, rest) = data.split_at(run.len() * BLOCK);
-            data = rest;
-            self.put(&mut state, targets, &range, [bytes])?;
-            run.iter().for_each(|(block, sum)| state.set(*block, *sum));
+        for run in sums.chunk_by(|(block, _), (next, _)| *next == block + 1) {
+            let first = run[0].0;
+            let _ = self.make_own(&mut state, &(first..first + run.len() as u32))?;
+            let sums = Vec::from_iter(run.iter().map(|(_, sum)| *sum));
+            self.put(&mut state, first, data.copy_to_bytes(run.len() * BLOCK), &sums);
         }
         Ok(())
     }
 
     /// Writes a damaged block again, durably, with `bytes` of a replica that was in the same state as this one. Returns false if they do
-    /// not match its checksum, or if it was written since [`Chunk::watch`]. Blocks the thread.
+    /// not match its checksum, or if it was written since [`Chunk::watch`].
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn mend(&self, block: u32, bytes: &[u8]) -> Result<bool, StoreError> {
-        let mut state = self.exclusive();
-        self.load_sums(&mut state, &(block..block + 1), Patience::Blocking)?;
-        let Place::At(slot) = state.map.place(part_of(block)) else { return Ok(false) };
-        let fits = bytes.len() == BLOCK
-            && state.map.has(block)
-            && !state.is_unknown(block)
-            && !state.overlaid.contains(&block)
-            && checksum::of_block(self.id, block, bytes) == state.sums.get(block);
-        if fits {
-            self.write_slot(slot, block % PART_BLOCKS, [bytes])?;
-        }
-        drop(state);
-        if fits {
-            self.slabs.sync(&self.slabs.find(slot).map(|slab| slab.first).into_iter().collect())?;
-        }
-        Ok(fits)
+    pub async fn mend(&self, block: u32, bytes: &Bytes) -> Result<bool, StoreError> {
+        let put = || {
+            let state = self.exclusive();
+            let Place::At(slot) = state.map.place(part_of(block)) else { return Ok(None) };
+            let sum = self.sums(&state.map, block..block + 1)?[0];
+            let fits = bytes.len() == BLOCK
+                && state.map.has(block)
+                && !state.is_unknown(block, sum)
+                && !state.overlaid.contains(&block)
+                && checksum::of_block(self.id, block, bytes) == sum;
+            if fits {
+                self.io.put(Address::new(slot, block % PART_BLOCKS), bytes, &[sum]);
+            }
+            Ok(fits.then_some(Page::of(slot)))
+        };
+
+        let Some(page) = self.io.retry(put).await? else { return Ok(false) };
+        self.io.persist(&[page].into()).await.map(|()| true)
     }
 
-    /// Fills unknown blocks from `first` on with `bytes`: whole blocks of another replica that was in the same state as this
-    /// one. Blocks that were written in part since [`Chunk::watch`] are left out. Returns how many blocks are sound
-    /// again. Blocks the thread.
+    /// Puts the bytes that [`Chunk::fill_unknown`] would write in place, but not their checksums. Returns the pages to persist before that
+    /// call. Otherwise a power cut could leave damaged bytes without their mark, and a merge would take them for a torn write.
     ///
     /// # Errors
-    /// As [`Chunk::write`].
-    pub fn fill_unknown(&self, first: u32, bytes: &[u8]) -> Result<usize, StoreError> {
-        let mut state = self.exclusive();
-        let end = CHUNK_BLOCKS.min(first + (bytes.len() / BLOCK) as u32);
-        self.load_sums(&mut state, &(first..end), Patience::Blocking)?;
-        let mut filled = 0;
-        for (block, bytes) in (first..end).zip(bytes.chunks_exact(BLOCK)) {
-            if state.removed || !state.is_unknown(block) || state.overlaid.contains(&block) {
-                continue;
+    /// `Missed`.
+    pub fn prefill_unknown(&self, first: u32, bytes: &Bytes) -> Result<BTreeSet<Page>, StoreError> {
+        let (state, mut pages) = (self.exclusive(), BTreeSet::new());
+        for (block, sum, bytes) in self.fillable(&state, first, bytes)? {
+            if let Place::At(slot) = state.map.place(part_of(block))
+                && !self.io.slabs.is_shared(slot)
+            {
+                self.io.put(state.address(block), &bytes, &[sum]);
+                pages.insert(Page::of(slot));
             }
+        }
+        Ok(pages)
+    }
+
+    /// Returns each unknown block for which `bytes` is still right, with its stored checksum and its part of `bytes`.
+    fn fillable(
+        &self,
+        state: &State,
+        first: u32,
+        bytes: &Bytes,
+    ) -> Result<Vec<(u32, u32, Bytes)>, StoreError> {
+        let blocks = first..CHUNK_BLOCKS.min(first + (bytes.len() / BLOCK) as u32);
+        let all = blocks.clone().zip(self.sums(&state.map, blocks)?).zip(bytes.chunks_exact(BLOCK));
+        let open =
+            all.filter(|((block, sum), _)| state.is_unknown(*block, *sum) && !state.overlaid.contains(block));
+        Ok(open.map(|((block, sum), part)| (block, sum, bytes.slice_ref(part))).collect())
+    }
+
+    /// Fills unknown blocks from `first` on with `bytes`: whole blocks of another replica that was in the same state as this one. Blocks
+    /// that were written in part since [`Chunk::watch`] are left out. Adds to `filled` how many blocks are sound again.
+    ///
+    /// # Errors
+    /// `Missed`. It must then be called again.
+    pub fn fill_unknown(&self, first: u32, bytes: &Bytes, filled: &mut usize) -> Result<(), StoreError> {
+        let mut state = self.exclusive();
+        for (block, _, bytes) in self.fillable(&state, first, bytes)? {
             // Where eras count, all replicas must agree on when a map is empty.
-            if bytes == ZERO_BLOCK && state.map.history.is_plain() && !self.key().is_kept() {
+            if bytes == ZERO_BLOCK[..] && state.map.history.is_plain() && !self.key().is_kept() {
                 self.clear(&mut state, part_of(block), 1 << (block % PART_BLOCKS));
                 state.doubtful.remove(&block);
             } else {
-                let range = block..block + 1;
-                let targets = self.targets(&state, &range, Patience::Blocking)?;
-                self.put(&mut state, targets, &range, [bytes])?;
-                state.set(block, checksum::of_block(self.id, block, bytes));
+                let _ = self.make_own(&mut state, &(block..block + 1))?;
+                let sum = checksum::of_block(self.id, block, &bytes);
+                self.put(&mut state, block, bytes, &[sum]);
             }
-            filled += 1;
+            *filled += 1;
         }
-        Ok(filled)
+        Ok(())
     }
 
-    /// Returns the bytes of a block after `part` was written over it at `skip`, and the state of the block.
-    pub(super) fn merged(
-        &self,
-        state: &State,
-        block: u32,
-        skip: usize,
-        part: &[u8],
-        merge: Merge,
-        patience: Patience,
-    ) -> Result<(Vec<u8>, Merged), StoreError> {
+    /// Returns a block after `part` was written over it. `offset` is where that begins in the chunk.
+    fn merged(&self, state: &State, offset: u32, part: &[u8], merge: Merge) -> Result<Merged, StoreError> {
+        let block = offset / CHUNK_BLOCK_BYTES;
         let mut bytes = ZERO_BLOCK.to_vec();
         let mut mismatch = None;
-        if state.map.has(block) {
-            let kept = state.sums.get(block);
-            if !self.read_block(&state.map, block, &mut bytes, patience)? {
-                tracing::error!(chunk = %self.id, block, "the disk can not read the rest of a block of which a part is written");
-                bytes.fill(0);
-                mismatch = Some(checksum::DAMAGED);
-            } else if checksum::of_block(self.id, block, &bytes) != kept {
-                mismatch = Some(kept);
+        let mut is_marked = false;
+        if let Some((_, stored)) = self.stored(&state.map, &(block..block + 1))?.pop() {
+            is_marked = stored.sum == DAMAGED;
+            match stored.bytes {
+                Some(found) => {
+                    bytes.copy_from_slice(&found);
+                    mismatch =
+                        Some(stored.sum).filter(|sum| *sum != checksum::of_block(self.id, block, &found));
+                }
+                None => {
+                    tracing::error!(chunk = %self.id, block, "the disk can not read the rest of a block of which a part is written");
+                    mismatch = Some(DAMAGED);
+                }
             }
         }
-        let before = (merge == Merge::Kept && mismatch.is_some()).then(|| bytes.clone());
-        bytes[skip..skip + part.len()].copy_from_slice(part);
+
+        bytes[offset as usize % BLOCK..][..part.len()].copy_from_slice(part);
         let sum = checksum::of_block(self.id, block, &bytes);
-        Ok(match (mismatch, merge, before) {
-            (None, ..) => (bytes, Merged::Sound(sum)),
-            (Some(checksum::DAMAGED), ..) | (_, Merge::Verified, _) => (bytes, Merged::Damaged),
-            (Some(kept), Merge::Kept, Some(before)) if kept != sum => (before, Merged::Doubtful),
-            _ => (bytes, Merged::Sound(sum)),
-        })
+        let verdict = match (mismatch, merge) {
+            (Some(DAMAGED), _) | (Some(_), Merge::Verified) => Verdict::Damaged { is_marked },
+            (Some(kept), Merge::Kept) if kept != sum => Verdict::Doubtful(kept),
+            _ => Verdict::Sound(sum),
+        };
+        Ok(Merged { block, bytes: bytes.into(), verdict })
     }
 
-    /// Reads a block that is there. Returns false if the disk can not read it.
-    fn read_block(
+    /// Misses until it is durable that a block is damaged, if its bytes are about to change in place.
+    fn ensure_marked(&self, state: &mut State, merged: &Merged) -> Result<(), StoreError> {
+        if merged.verdict == (Verdict::Damaged { is_marked: false })
+            && matches!(state.map.place(part_of(merged.block)), Place::At(slot) if !self.io.slabs.is_shared(slot))
+            && let Some(page) = self.mark_damaged(state, merged.block)
+        {
+            return Err(StoreError::Missed(Miss::Durable(page)));
+        }
+        Ok(())
+    }
+
+    /// Gives each part of `blocks` a slot that it may change, and enters them as there. They must be put before the lock is released.
+    /// Returns a function that tells whether the slot of a block is new.
+    fn make_own(
         &self,
-        map: &Map,
-        block: u32,
-        into: &mut [u8],
-        patience: Patience,
-    ) -> Result<bool, StoreError> {
-        let Place::At(slot) = map.place(part_of(block)) else { return Ok(false) };
-        let (file, at) = self.locate(slot, block % PART_BLOCKS, patience)?.ok_or_else(gone)?;
-        Ok(block_io::read_all(&file, into, at, patience)?.is_none())
+        state: &mut State,
+        blocks: &Range<u32>,
+    ) -> Result<impl Fn(u32) -> bool + use<>, StoreError> {
+        let mut targets = Vec::new();
+        if let Err(error) = self.find_targets(state, blocks, &mut targets) {
+            self.io
+                .slabs
+                .end_names(targets.iter().filter(|target| target.copy.is_some()).map(|target| target.slot));
+            return Err(error);
+        }
+
+        let new =
+            Parts::from_iter(targets.iter().filter(|target| target.copy.is_some()).map(|target| target.part));
+        for Target { part, slot, copy } in targets {
+            if let Some(copy) = copy {
+                self.copy(state.map.place(part), slot, copy);
+            }
+            self.enter(state, part, slot, within(part, blocks).1 | state.map.blocks(part), new.has(part));
+        }
+        Ok(move |block| new.has(part_of(block)))
     }
 
-    /// Finds a slot for each part of `blocks`, which are about to be written. A new slot gets the part's other blocks.
-    fn targets(
+    fn find_targets(
         &self,
         state: &State,
         blocks: &Range<u32>,
-        patience: Patience,
-    ) -> Result<Targets<'_>, StoreError> {
-        let taking = if patience == Patience::Inline { Taking::Ready } else { Taking::Owed };
-        let mut targets = Targets { chunk: self, parts: Vec::new() };
+        targets: &mut Vec<Target>,
+    ) -> Result<(), StoreError> {
         for part in parts_of(blocks) {
-            let before = match state.map.place(part) {
-                Place::At(slot) if !self.slabs.is_shared(slot) => {
-                    targets.parts.push((part, slot, false));
-                    continue;
+            let (slot, copy) = match state.map.place(part) {
+                Place::At(slot) if !self.io.slabs.is_shared(slot) => (Some(slot), None),
+                _ => {
+                    let copy = self.other_blocks(state, part, blocks)?;
+                    (self.io.slabs.take(wanted(state, targets.last(), part), part), Some(copy))
                 }
-                Place::At(slot) => Some(slot),
-                Place::Nowhere | Place::Lost => None,
             };
-            let slot = self.slabs.take(self.wanted(state, &targets, part), part, taking)?;
-            targets.parts.push((part, slot, true));
-            if let Some(before) = before {
-                self.save_part(state, part, before)?;
-                self.copy(state, part, &within(part, blocks).0, slot, patience)?;
-            }
+            let needed = || targets.iter().filter(|target| target.copy.is_some()).count() as u64 + 1;
+            let slot = slot.ok_or_else(|| StoreError::Missed(Miss::Slots(needed())))?;
+            targets.push(Target { part, slot, copy });
         }
-        Ok(targets)
+        Ok(())
     }
 
-    /// Where a part should lie: as far from its neighbour as in the chunk.
-    fn wanted(&self, state: &State, targets: &Targets<'_>, part: usize) -> Option<Slot> {
-        if let Some((before, slot, _)) = targets.parts.last() {
-            return Some(Slot(slot.0 + (part - before) as u32));
-        }
-        let near = |other: usize| match state.map.place(other) {
-            Place::At(slot) => (slot.0 + part as u32).checked_sub(other as u32).map(Slot),
-            Place::Nowhere | Place::Lost => None,
-        };
-        (0..part).rev().chain(part + 1..PARTS).find_map(near)
-    }
-
-    /// Copies the blocks of a part to another slot, unchecked: a damaged one keeps its checksum, and so can still be mended.
-    fn copy(
+    /// Returns the blocks of a part that are there and are not among `written`.
+    fn other_blocks(
         &self,
         state: &State,
         part: usize,
         written: &Range<u32>,
-        to: Slot,
-        patience: Patience,
-    ) -> Result<(), StoreError> {
+    ) -> Result<Vec<(u32, Stored)>, StoreError> {
+        if state.map.blocks(part) & !within(part, written).1 == 0 {
+            return Ok(Vec::new());
+        }
+        // One read of the whole part costs less than one on each side.
         let first = part as u32 * PART_BLOCKS;
-        for run in state.map.runs(first..first + PART_BLOCKS) {
-            let Start::At(from, skip) = run.start else { continue };
-            // A run that is `written` only in part is copied whole, because one read and one write cost less than two of each.
-            if written.start <= run.blocks.start && run.blocks.end <= written.end {
-                continue;
-            }
-            let (file, at) = self.locate(from, skip, patience)?.ok_or_else(gone)?;
-            let mut bytes = vec![0; run.blocks.len() * BLOCK];
+        let mut all = self.stored(&state.map, &(first..first + PART_BLOCKS))?;
+        all.retain(|(block, _)| !written.contains(block));
+        Ok(all)
+    }
+
+    /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still be mended.
+    fn copy(&self, from: Place, to: Slot, blocks: Vec<(u32, Stored)>) {
+        if let Place::At(from) = from {
+            self.io.slabs.copied.inc_by((blocks.len() * BLOCK) as u64);
+            self.io.forget(Address::new(from, 0), PART_BLOCKS as usize);
+        }
+        for (block, Stored { bytes, sum }) in blocks {
             // Where the disk can not read a block, zeros are written, which do not match its checksum.
-            if block_io::read_all(&file, &mut bytes, at, patience)?.is_some() {
-                for (number, block) in bytes.chunks_exact_mut(BLOCK).enumerate() {
-                    block_io::read_all(&file, block, at + (number * BLOCK) as u64, patience)?;
-                }
-            }
-            self.write_slot(to, run.blocks.start - first, [&bytes])?;
-            self.slabs.copied.inc_by(bytes.len() as u64);
+            let bytes = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
+            self.io.put(Address::new(to, block % PART_BLOCKS), &bytes, &[sum]);
         }
-        Ok(())
     }
 
-    /// Writes the checksums of merged blocks to their slabs, before the blocks themselves. When this returns, it is durable
-    /// which blocks are damaged. A block that gets another slot is left out, because the old one stays as it is.
-    fn note(
-        &self,
-        state: &State,
-        targets: &Targets<'_>,
-        merged: &[(u32, Merged)],
-        patience: Patience,
-    ) -> Result<(), StoreError> {
-        let known = |block: u32| state.sums.get(block) == checksum::DAMAGED;
-        let in_place = |block: u32| {
-            let target = targets.parts.iter().find(|(part, ..)| *part == part_of(block));
-            target.filter(|(.., is_new)| !is_new).map(|(_, slot, _)| *slot)
-        };
-        let mut news = Vec::new();
-        for (block, merged) in merged {
-            let (sum, Some(slot)) = (merged, in_place(*block)) else { continue };
-            let sum = match sum {
-                Merged::Sound(sum) => *sum,
-                Merged::Damaged => checksum::DAMAGED,
-                Merged::Doubtful => continue,
-            };
-            if sum == checksum::DAMAGED && !known(*block) {
-                if patience == Patience::Inline {
-                    return Err(StoreError::WouldBlock);
-                }
-                news.extend(self.slabs.find(slot).map(|slab| slab.first));
-            }
-            self.write_sums(slot, block % PART_BLOCKS, &sum.to_le_bytes())?;
+    /// Puts whole blocks, from `first` on, into the slots of [`Chunk::make_own`].
+    fn put(&self, state: &mut State, first: u32, mut data: Bytes, sums: &[u32]) {
+        let blocks = first..first + sums.len() as u32;
+        for part in parts_of(&blocks) {
+            let here = within(part, &blocks).0;
+            let sums = &sums[(here.start - first) as usize..][..here.len()];
+            self.io.put(state.address(here.start), &data.split_to(here.len() * BLOCK), sums);
         }
-        Ok(self.slabs.sync(&news.into_iter().collect())?)
+        state.note_write(&blocks);
     }
 
-    /// Writes whole blocks, given as slices that follow one another, and changes the map.
-    fn put<const N: usize>(
+    /// Puts a merged block into the slot of [`Chunk::make_own`]. Returns it if it is damaged.
+    fn put_merged(
         &self,
         state: &mut State,
-        mut targets: Targets<'_>,
-        blocks: &Range<u32>,
-        bytes: [&[u8]; N],
-    ) -> Result<(), StoreError> {
-        for (part, slot, _) in &targets.parts {
-            let (here, _) = within(*part, blocks);
-            let skip = (here.start - blocks.start) as usize * BLOCK;
-            let slices = block_io::cut(bytes, skip, here.len() * BLOCK);
-            self.write_slot(*slot, here.start % PART_BLOCKS, slices.each_ref().map(|slice| &**slice))?;
+        is_new: bool,
+        Merged { block, bytes, verdict }: Merged,
+    ) -> Option<Damaged> {
+        let sum = match verdict {
+            Verdict::Sound(sum) | Verdict::Doubtful(sum) => sum,
+            Verdict::Damaged { .. } => DAMAGED,
+        };
+        // No checkpoint names a new slot, so nothing is ever applied again to its content.
+        if is_new {
+            self.io.put(state.address(block), &bytes, &[sum]);
+        } else {
+            self.io.put_after_checksum(state.address(block), &bytes, sum);
         }
-        for (part, slot, is_new) in std::mem::take(&mut targets.parts) {
-            let bits = within(part, blocks).1 | state.map.blocks(part);
-            self.enter(state, part, slot, bits, is_new);
+
+        state.note_write(&(block..block + 1));
+        match verdict {
+            Verdict::Sound(_) => None,
+            Verdict::Doubtful(_) => {
+                state.doubtful.insert(block);
+                None
+            }
+            Verdict::Damaged { .. } => {
+                state.overlaid.insert(block);
+                Some(Damaged(block))
+            }
         }
-        Ok(())
     }
 
     /// Puts a part into a slot that it may change. `is_new` says that it is another one than before.
@@ -422,22 +417,16 @@ impl Chunk {
         if is_new || state.map.blocks(part) != bits {
             Arc::make_mut(&mut state.map).put(part, slot, bits);
         }
-        state.summary = None;
-        self.note_written(state, part, slot, is_new);
-        if is_new {
-            state.sums.renew_part(part);
-            if let Place::At(before) = before {
-                self.leave(before);
-            }
+        self.note_written(state, slot);
+        if let (true, Place::At(before)) = (is_new, before) {
+            self.leave(before);
         }
     }
 
-    /// Notes for the next checkpoint that the slot of a part was written.
-    pub(super) fn note_written(&self, state: &mut State, part: usize, slot: Slot, is_new: bool) {
-        if state.changed.add(part) || is_new {
-            let slab = self.slabs.find(slot).map(|slab| slab.first);
-            self.changes.slabs.lock().expect("no panic under the lock").extend(slab);
-        }
+    /// Notes for the next checkpoint that a slot was written.
+    pub(super) fn note_written(&self, state: &mut State, slot: Slot) {
+        state.summary = None;
+        self.changes.pages.lock().expect("no panic under the lock").insert(Page::of(slot));
     }
 
     /// Removes blocks of a part.
@@ -447,39 +436,40 @@ impl Chunk {
         }
         state.summary = None;
         let left = Arc::make_mut(&mut state.map).clear(part, blocks);
-        if state.map.blocks(part) == 0 {
-            state.sums.forget_part(part);
-        }
         left.into_iter().for_each(|slot| self.leave(slot));
     }
 
     /// Notes that the chunk does not need a slot any more. Its name ends after the next checkpoint.
     fn leave(&self, slot: Slot) {
         self.note_release();
-        self.slabs.note_ending(1, 0);
+        self.io.slabs.note_ending(1, 0);
         self.changes.left.lock().expect("no panic under the lock").push(slot);
-    }
-
-    fn write_slot<const N: usize>(&self, slot: Slot, skip: u32, bytes: [&[u8]; N]) -> Result<(), StoreError> {
-        let slab = self.slabs.find(slot).ok_or_else(gone)?;
-        let file = self.slabs.file(&slab, Patience::Blocking)?;
-        let at = slab.data_at(slot) + u64::from(skip) * BLOCK as u64;
-        let written = block_io::write(&file, &mut bytes.map(io::IoSlice::new), at);
-        slab.soil();
-        written
     }
 }
 
+/// Where a part should lie: as far from its neighbour as in the chunk. `before` is the part that the same change writes before it.
+fn wanted(state: &State, before: Option<&Target>, part: usize) -> Option<Slot> {
+    if let Some(before) = before {
+        return Some(Slot(before.slot.0 + (part - before.part) as u32));
+    }
+    let near = |other: usize| match state.map.place(other) {
+        Place::At(slot) => (slot.0 + part as u32).checked_sub(other as u32).map(Slot),
+        Place::Nowhere | Place::Lost => None,
+    };
+    (0..part).rev().chain(part + 1..PARTS).find_map(near)
+}
+
 impl State {
-    /// Sets the checksum of a block that was written.
-    fn set(&mut self, block: u32, sum: u32) {
-        self.sums.set(block, sum);
-        self.doubtful.remove(&block);
-        self.note_write(&(block..block + 1));
+    fn address(&self, block: u32) -> Address {
+        let Place::At(slot) = self.map.place(part_of(block)) else {
+            unreachable!("the part was given a slot")
+        };
+        Address::new(slot, block % PART_BLOCKS)
     }
 
     /// The checksum does not show that the watched block was written, because its new version may have the same one.
     fn note_write(&mut self, blocks: &Range<u32>) {
+        self.doubtful.retain(|block| !blocks.contains(block));
         if let Some(block) = self.watched.filter(|block| blocks.contains(block)) {
             self.overlaid.insert(block);
         }

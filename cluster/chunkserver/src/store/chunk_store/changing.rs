@@ -4,10 +4,11 @@
 //! checkpoint has exactly as they were at its position (`replicas_identical`).
 
 use super::ChunkStore;
+use crate::store::StoreError;
 use crate::store::chunk::{Merge, partial_blocks};
 use crate::store::history::{History, Moment};
 use crate::store::map::Slot;
-use crate::store::{Patience, StoreError};
+use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Cover, Era, Fault, Invalid};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ pub struct Change<'a> {
     /// What to do.
     pub command: &'a ChunkCommand,
     /// The data of a write or a fill.
-    pub payload: &'a [u8],
+    pub payload: &'a Bytes,
     /// The whole parts of the payload, if they lie in slots already.
     pub placed: Option<Placed<'a>>,
     /// When it happens.
@@ -42,13 +43,9 @@ impl ChunkStore {
     ///
     /// # Errors
     /// As [`ChunkStore::write`]. The change must then be carried out again.
-    pub fn carry_out(
-        &self,
-        change: &Change<'_>,
-        patience: Patience,
-    ) -> Result<Result<(), Fault>, StoreError> {
+    pub fn carry_out(&self, change: &Change<'_>) -> Result<Result<(), Fault>, StoreError> {
         let ChunkCommand { chunk: id, op, range, view, .. } = *change.command;
-        let found = self.find(id.into());
+        let found = self.get(id);
         let is_layered = view.layered || op == ChunkOp::Fill;
         if range.length() == 0 || (found.is_none() && op == ChunkOp::Discard && !is_layered) {
             return Ok(Ok(()));
@@ -73,21 +70,21 @@ impl ChunkStore {
         // A map that anybody holds would be copied for the change.
         drop(map);
         if change.now.era == Era::FIRST && !has_cover {
-            return self.change_range(change, range, patience).map(Ok);
+            return self.change_range(change, range).map(Ok);
         }
 
         let still = self.still();
-        let chunk = self.find(id.into()).unwrap_or_else(|| {
+        let chunk = self.get(id).unwrap_or_else(|| {
             let chunk = self.chunk(id, Arc::default());
             chunk.set_history(History::new(change.now.era, is_layered));
             self.exclusive().insert(id.into(), Arc::clone(&chunk));
             chunk
         });
-        self.keep(&chunk, change.now)?;
+        self.keep(&chunk, change.now);
         chunk.enter_era(change.now.era, (op != ChunkOp::Fill).then_some(range));
         drop(still);
         for range in ranges {
-            self.change_range(change, *range, patience)?;
+            self.change_range(change, *range)?;
         }
         // After the data, because a reader that sees the cover takes the blocks for the clone's own.
         if has_cover {
@@ -97,27 +94,18 @@ impl ChunkStore {
     }
 
     /// Changes the data in a part of the command's range.
-    fn change_range(
-        &self,
-        change: &Change<'_>,
-        range: ChunkRange,
-        patience: Patience,
-    ) -> Result<(), StoreError> {
+    fn change_range(&self, change: &Change<'_>, range: ChunkRange) -> Result<(), StoreError> {
         let Change { command, payload, placed, merge, .. } = *change;
         let (id, start) = (command.chunk, command.range.offset());
         let write = |from: u32, to: u32| match ChunkRange::new(from, to - from).filter(|_| from < to) {
-            Some(part) => self.write(
-                id,
-                part,
-                &payload[(from - start) as usize..(to - start) as usize],
-                merge,
-                patience,
-            ),
+            Some(part) => {
+                self.write(id, part, &payload.slice((from - start) as usize..(to - start) as usize), merge)
+            }
             None => Ok(()),
         };
         match (command.op, placed) {
-            (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, merge, patience),
-            _ if payload.is_empty() => self.discard(id, range, merge, patience),
+            (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, merge),
+            _ if payload.is_empty() => self.discard(id, range, merge),
             (_, Some(Placed { first, slots, sums })) if range == command.range => {
                 write(start, first as u32 * CHUNK_PART_BYTES)?;
                 write((first + slots.len()) as u32 * CHUNK_PART_BYTES, range.end())?;

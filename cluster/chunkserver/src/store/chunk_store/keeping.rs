@@ -6,7 +6,6 @@
 //! dropped map end only after the next checkpoint. So a slot never changes while an entry that may be applied again needs it as it was.
 
 use super::ChunkStore;
-use crate::store::StoreError;
 use crate::store::chunk::Chunk;
 use crate::store::history::{History, MapId, Moment};
 use spline_types::{ChunkId, Era, VolumeId};
@@ -14,19 +13,15 @@ use std::sync::Arc;
 
 impl ChunkStore {
     /// Keeps the living map of a chunk if a snapshot needs it. Must come before each change. Doing it twice is harmless.
-    ///
-    /// # Errors
-    /// If the checksums can not be written. Nothing was changed.
-    pub(super) fn keep(&self, living: &Chunk, now: Moment) -> Result<(), StoreError> {
+    pub(super) fn keep(&self, living: &Chunk, now: Moment) {
         let id = MapId { chunk: living.id(), until: now.era };
         if living.map().history.is_needed(now) && !self.has(id) {
             // No later entry has written to these slots, so none can explain a mismatch.
             living.end_doubts();
-            let kept = self.fork_as(living, id)?;
+            let kept = self.fork(living, id);
             self.exclusive().insert(id, kept);
             self.disk.kept_maps.inc();
         }
-        Ok(())
     }
 
     /// Drops the kept maps of a volume that no snapshot needs. `newest_before` returns the newest living snapshot before an era.
@@ -41,19 +36,16 @@ impl ChunkStore {
     }
 
     /// Gives a chunk the content that it has in `snapshot`; with 0, removes it. Returns whether its living map was replaced. May be called
-    /// again. Blocks.
-    ///
-    /// # Errors
-    /// If checksums can not be written.
-    pub fn roll_back(&self, id: ChunkId, snapshot: Era, now: Moment) -> Result<bool, StoreError> {
+    /// again.
+    pub fn roll_back(&self, id: ChunkId, snapshot: Era, now: Moment) -> bool {
         let _still = self.still();
         let wanted = self.first_after(id, snapshot).filter(|chunk| chunk.map().history.since <= snapshot);
         if wanted.as_ref().is_some_and(|chunk| !chunk.key().is_kept()) {
-            return Ok(false);
+            return false;
         }
         let mut history = History::new(now.era, false);
-        if let Some(living) = self.find(id.into()) {
-            self.keep(&living, now)?;
+        if let Some(living) = self.get(id) {
+            self.keep(&living, now);
             let before = &living.map().history;
             history = History::new(now.era, before.cover.is_some());
             history.changed = before.changed.map(|era| if era > snapshot { now.era } else { era });
@@ -61,19 +53,19 @@ impl ChunkStore {
         let next = match wanted {
             Some(wanted) => {
                 history.cover.clone_from(&wanted.map().history.cover);
-                self.fork_as(&wanted, id.into())?
+                self.fork(&wanted, id.into())
             }
             // The layer shows again. Only a map can tell the next backup so.
             None if history.cover.is_some() && snapshot >= Era::FIRST => self.chunk(id, Arc::default()),
             None => {
                 let existed = self.has(id);
                 self.remove(id);
-                return Ok(existed);
+                return existed;
             }
         };
         next.set_history(history);
         let before = self.exclusive().insert(id.into(), next);
         before.iter().for_each(|before| self.leave(before));
-        Ok(true)
+        true
     }
 }

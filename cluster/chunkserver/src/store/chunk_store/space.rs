@@ -7,7 +7,6 @@ use crate::store::chunk::partial_blocks;
 use crate::store::history::{MapId, Moment};
 use crate::store::map::{Map, PARTS, Place, parts_of};
 use crate::store::slab::SLOT_BYTES;
-use crate::store::{Patience, StoreError};
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, Cover, Era, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -52,18 +51,9 @@ impl ChunkStore {
     }
 
     /// Returns what a change would need if it were applied now.
-    ///
-    /// # Errors
-    /// `WouldBlock` with [`Patience::Inline`] if the chunk is being changed.
-    pub fn missing(
-        &self,
-        command: &ChunkCommand,
-        now: Moment,
-        patience: Patience,
-    ) -> Result<Need, StoreError> {
+    pub fn missing(&self, command: &ChunkCommand, now: Moment) -> Need {
         let ChunkCommand { chunk: id, op, range, .. } = *command;
-        let map =
-            self.find(id.into()).map(|chunk| chunk.map_within(patience)).transpose()?.unwrap_or_default();
+        let map = self.get(id).map(|chunk| chunk.map()).unwrap_or_default();
         let mut need = Need::default();
         let mut write = |range| {
             for part in parts_of(&Cover::blocks_of(range)) {
@@ -71,7 +61,7 @@ impl ChunkStore {
                     Place::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
                     _ if map.history.is_needed(now) => need.lasting += 1,
                     place @ Place::At(slot) if !map.history.is_plain() && self.disk.slabs.is_shared(slot) => {
-                        match self.is_kept(id, part, place, patience)? {
+                        match self.is_kept(id, part, place) {
                             true => need.lasting += 1,
                             false => need.passing += 1,
                         }
@@ -79,26 +69,19 @@ impl ChunkStore {
                     Place::At(_) | Place::Lost => {}
                 }
             }
-            Ok::<_, StoreError>(())
         };
-        if op == ChunkOp::Discard { partial_blocks(range).try_for_each(write) } else { write(range) }?;
-        Ok(need)
+        if op == ChunkOp::Discard {
+            partial_blocks(range).for_each(write)
+        } else {
+            write(range)
+        };
+        need
     }
 
     /// Whether a kept map has a part in this place.
-    fn is_kept(
-        &self,
-        chunk: ChunkId,
-        part: usize,
-        place: Place,
-        patience: Patience,
-    ) -> Result<bool, StoreError> {
-        for (_, kept) in self.shared().range(MapId { chunk, until: Era::default() }..chunk.into()).rev() {
-            if kept.map_within(patience)?.place(part) == place {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    fn is_kept(&self, chunk: ChunkId, part: usize, place: Place) -> bool {
+        let kept = MapId { chunk, until: Era::default() }..chunk.into();
+        self.shared().range(kept).rev().any(|(_, kept)| kept.map().place(part) == place)
     }
 }
 

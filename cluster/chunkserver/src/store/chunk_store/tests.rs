@@ -5,7 +5,7 @@ use super::*;
 use crate::store::Slabs;
 use crate::store::map::Start;
 use crate::store::slab::SLOT_BYTES;
-use crate::store::slabs::tests::opened;
+use crate::store::slot_io::tests::{Running, wait};
 use prometheus_client::metrics::counter::Counter;
 use proptest::prelude::*;
 use spline_types::{ChunkIndex, ClusterLevel};
@@ -21,6 +21,8 @@ enum Op {
     Discard(u32, u32),
     DiscardAll,
     Checkpoint,
+    /// The flusher makes a round.
+    Flush,
     /// Whether the checksums reached their slabs before the crash, and how the log is applied again.
     Crash(bool, Merge),
     /// Another map with the same slots is kept from here on.
@@ -32,50 +34,70 @@ struct Bench {
     dir: tempfile::TempDir,
     slabs: Arc<Slabs>,
     store: ChunkStore,
+    running: Option<Running>,
 }
 
 impl Bench {
     fn new() -> Self {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let slabs = opened(dir.path(), 1, 0);
-        let store = store_of(&slabs, &Maps::new());
-        Self { dir, slabs, store }
+        Self::open(tempfile::tempdir().expect("tempdir"), &Maps::new())
+    }
+
+    fn open(dir: tempfile::TempDir, recorded: &Maps) -> Self {
+        let running = Running::open(dir.path(), 0);
+        let (slabs, mut maps) = (Arc::clone(&running.io.slabs), recorded.clone());
+        maps.values_mut().for_each(|map| slabs.claim(Arc::make_mut(map)));
+        slabs.serve(true);
+        let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
+        Self { dir, slabs, store: ChunkStore::new(disk, CopysetId::new(1), &maps), running: Some(running) }
     }
 
     /// Opens the slabs again, with the maps of the last checkpoint.
     fn crash(&mut self, recorded: &Maps) {
-        self.slabs.stop();
-        self.slabs = opened(self.dir.path(), 1, 0);
-        self.store = store_of(&self.slabs, recorded);
+        self.running = None;
+        *self = Self::open(std::mem::replace(&mut self.dir, tempfile::tempdir().expect("tempdir")), recorded);
     }
 
     fn checkpoint(&self) -> Maps {
         let mut unsynced = self.store.unsynced();
-        unsynced.persist().and_then(|()| unsynced.sync()).expect("syncs");
+        wait(unsynced.persist()).expect("syncs");
         unsynced.release();
         std::mem::take(&mut unsynced.maps)
     }
 
+    fn flush(&self) {
+        wait(self.store.disk().io.flush()).expect("flushes");
+    }
+
+    fn mend(&self, chunk: &Chunk, block: u32, bytes: &[u8]) -> bool {
+        wait(chunk.mend(block, &Bytes::copy_from_slice(bytes))).expect("the disk works")
+    }
+
     /// Changes a byte of a block on disk.
     fn write_raw(&self, block: u32, skip: u64, bytes: &[u8]) {
-        let map = self.store.get(id()).expect("exists").capture().0;
+        let map = self.store.get(id()).expect("exists").map();
         let Start::At(slot, before) = map.runs(block..block + 1)[0].start else { panic!("is not there") };
         let slab = self.slabs.find(slot).expect("is there");
         let at = slab.data_at(slot) + u64::from(before) * 4096 + skip;
-        slab.file().expect("is open").write_all_at(bytes, at).expect("writes");
+        self.flush();
+        write_file(slab.path(), bytes, at);
     }
 
     fn read(&self, at: u32, length: u32) -> Result<Vec<u8>, StoreError> {
-        self.store.read(id(), range(at, length), Patience::Blocking)
+        wait(self.store.read(id(), range(at, length))).map(Vec::from)
     }
 }
 
-fn store_of(slabs: &Arc<Slabs>, recorded: &Maps) -> ChunkStore {
-    let mut maps = recorded.clone();
-    maps.values_mut().for_each(|map| slabs.claim(Arc::make_mut(map)));
-    slabs.serve(true);
-    let disk = Disk::new(Arc::clone(slabs), 16, Counter::default(), ClusterLevel::default());
-    ChunkStore::new(disk, CopysetId::new(1), &maps)
+fn write_file(path: &std::path::Path, bytes: &[u8], at: u64) {
+    std::fs::File::options()
+        .write(true)
+        .open(path)
+        .and_then(|file| file.write_all_at(bytes, at))
+        .expect("writes");
+}
+
+fn write(store: &ChunkStore, id: ChunkId, at: u32, bytes: &[u8], merge: Merge) {
+    let (range, bytes) = (range(at, bytes.len() as u32), Bytes::copy_from_slice(bytes));
+    wait(store.disk().io.retry(|| store.write(id, range, &bytes, merge))).expect("writes");
 }
 
 fn id() -> ChunkId {
@@ -87,16 +109,16 @@ fn range(offset: u32, length: u32) -> ChunkRange {
 }
 
 fn apply(store: &ChunkStore, op: &Op, merge: Merge) {
-    let done = match *op {
+    let done = || match *op {
         Op::Write(at, len, byte) => {
-            store.write(id(), range(at, len), &vec![byte; len as usize], merge, Patience::Blocking)
+            store.write(id(), range(at, len), &vec![byte; len as usize].into(), merge)
         }
-        Op::Zero(at, len) => store.write_zeroes(id(), range(at, len), merge, Patience::Blocking),
-        Op::Discard(at, len) => store.discard(id(), range(at, len), merge, Patience::Blocking),
-        Op::DiscardAll => store.discard(id(), ChunkRange::whole(), merge, Patience::Blocking),
-        Op::Checkpoint | Op::Crash(..) | Op::Keep => Ok(()),
+        Op::Zero(at, len) => store.write_zeroes(id(), range(at, len), merge),
+        Op::Discard(at, len) => store.discard(id(), range(at, len), merge),
+        Op::DiscardAll => store.discard(id(), ChunkRange::whole(), merge),
+        Op::Checkpoint | Op::Flush | Op::Crash(..) | Op::Keep => Ok(()),
     };
-    done.expect("applies");
+    wait(store.disk().io.retry(done)).expect("applies");
 }
 
 fn apply_model(model: &mut [u8], op: &Op) {
@@ -104,7 +126,7 @@ fn apply_model(model: &mut [u8], op: &Op) {
         Op::Write(at, len, byte) => model[at as usize..(at + len) as usize].fill(byte),
         Op::Zero(at, len) | Op::Discard(at, len) => model[at as usize..(at + len) as usize].fill(0),
         Op::DiscardAll => model.fill(0),
-        Op::Checkpoint | Op::Crash(..) | Op::Keep => {}
+        Op::Checkpoint | Op::Flush | Op::Crash(..) | Op::Keep => {}
     }
 }
 
@@ -118,6 +140,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::DiscardAll),
         2 => Just(Op::Checkpoint),
         1 => Just(Op::Keep),
+        2 => Just(Op::Flush),
         2 => (any::<bool>(), prop_oneof![Just(Merge::Kept), Just(Merge::Mixed)]).prop_map(|(persisted, merge)| Op::Crash(persisted, merge)),
     ]
 }
@@ -139,13 +162,14 @@ proptest! {
                     recorded = bench.checkpoint();
                     since.clear();
                 }
+                Op::Flush => bench.flush(),
                 Op::Keep => {
                     let chunk = bench.store.get(id());
-                    kept.extend(chunk.map(|chunk| (bench.store.fork(&chunk).expect("forks"), model.clone())));
+                    kept.extend(chunk.map(|chunk| (bench.store.fork(&chunk, chunk.key()), model.clone())));
                 }
                 Op::Crash(persisted, merge) => {
                     if *persisted {
-                        bench.store.unsynced().persist().expect("writes");
+                        wait(bench.store.unsynced().persist()).expect("writes");
                     }
                     bench.crash(&recorded);
                     since.iter().for_each(|op| apply(&bench.store, op, *merge));
@@ -159,7 +183,7 @@ proptest! {
             }
             prop_assert!(bench.read(0, AREA as u32).expect("reads") == model);
             for (chunk, content) in &kept {
-                prop_assert!(chunk.read(range(0, AREA as u32), Patience::Blocking).expect("reads") == *content);
+                prop_assert!(wait(chunk.read(range(0, AREA as u32))).expect("reads") == *content);
             }
             let mut at = 0;
             let chunk = bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
@@ -201,43 +225,83 @@ fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     apply(&bench.store, &Op::Write(0, 16_384, 5), Merge::Verified);
     bench.write_raw(1, 77, &[6]);
     let chunk = bench.store.get(id()).expect("exists");
-    let kept = bench.store.fork(&chunk).expect("forks");
+    let kept = bench.store.fork(&chunk, chunk.key());
     // The part moves to a slot of its own, with the damaged block.
     apply(&bench.store, &Op::Write(0, 4096, 9), Merge::Verified);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
     assert!(
-        bench.store.get(id()).expect("exists").mend(1, &[5; 4096]).expect("writes"),
+        bench.mend(&bench.store.get(id()).expect("exists"), 1, &[5; 4096]),
         "its checksum is still known"
     );
     assert_eq!(bench.read(4096, 4096).expect("is sound"), vec![5; 4096]);
-    let read = kept.read(range(0, 16_384), Patience::Blocking);
+    let read = wait(kept.read(range(0, 16_384)));
     assert!(matches!(read, Err(StoreError::Corrupt { block: 1, .. })));
-    assert!(kept.mend(1, &[5; 4096]).expect("writes"));
-    assert_eq!(kept.read(range(0, 16_384), Patience::Blocking).expect("is sound"), vec![5; 16_384]);
+    assert!(bench.mend(&kept, 1, &[5; 4096]));
+    assert_eq!(wait(kept.read(range(0, 16_384))).expect("is sound"), vec![5; 16_384]);
+}
+
+/// The checksum is that of the last write. The block is as any of them has left it, and may have rotted too.
+#[test]
+fn a_write_in_which_the_process_died_is_no_damage() {
+    let parts = [Op::Write(10, 20, 2), Op::Write(0, 15, 3), Op::Write(512, 512, 5), Op::Write(5, 10, 4)];
+    for (flushed, has_rotted) in (0..=parts.len()).flat_map(|flushed| [(flushed, false), (flushed, true)]) {
+        let mut bench = Bench::new();
+        apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
+        let recorded = bench.checkpoint();
+        let mut versions = vec![vec![1; 4096]];
+        for part in &parts {
+            apply(&bench.store, part, Merge::Verified);
+            versions.push(bench.read(0, 4096).expect("reads"));
+        }
+        bench.write_raw(0, 0, &versions[flushed]);
+        bench.write_raw(0, 3000, &[1 + u8::from(has_rotted)]);
+
+        // The process dies again after each step of applying them.
+        for applied in 0..=parts.len() {
+            bench.flush();
+            bench.crash(&recorded);
+            parts[..applied].iter().for_each(|part| apply(&bench.store, part, Merge::Kept));
+        }
+        bench.store.unsynced().end_doubts();
+        let is_unknown = wait(bench.store.get(id()).expect("is there").is_unknown(0)).expect("reads");
+        assert_eq!(
+            (bench.read(0, 4096).ok(), is_unknown),
+            (versions.pop().filter(|_| !has_rotted), has_rotted),
+            "{flushed}"
+        );
+    }
 }
 
 #[test]
-fn a_write_in_which_the_process_died_is_no_damage() {
+fn damage_that_a_merge_finds_is_durable_before_the_write_is_answered() {
     let mut bench = Bench::new();
     apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
     let recorded = bench.checkpoint();
-    let parts = [Op::Write(10, 20, 2), Op::Write(0, 15, 3), Op::Write(5, 10, 4)];
-    let mut before = Vec::new();
-    for part in &parts {
-        before = bench.read(0, 4096).expect("reads");
-        apply(&bench.store, part, Merge::Verified);
-    }
-    let expected = bench.read(0, 4096).expect("reads");
-    // The last write had reached the checksums but not the data.
-    bench.write_raw(0, 0, &before);
+    bench.write_raw(0, 3000, &[8]);
+    apply(&bench.store, &Op::Write(0, 512, 2), Merge::Verified);
+
     bench.crash(&recorded);
-    for part in &parts[..2] {
-        apply(&bench.store, part, Merge::Kept);
-        let chunk = bench.store.get(id()).expect("is there");
-        assert!(chunk.has_doubts() && chunk.is_unknown(0).expect("reads"));
-    }
-    apply(&bench.store, &parts[2], Merge::Kept);
-    assert_eq!(bench.read(0, 4096).expect("is sound"), expected);
+    apply(&bench.store, &Op::Write(0, 512, 2), Merge::Mixed);
+    assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { block: 0, .. })));
+}
+
+#[test]
+fn a_block_loses_its_mark_only_when_the_disk_has_its_new_bytes() {
+    let bench = Bench::new();
+    apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
+    bench.write_raw(0, 3000, &[8]);
+    apply(&bench.store, &Op::Write(0, 512, 1), Merge::Verified);
+    bench.flush();
+
+    let chunk = bench.store.get(id()).expect("exists");
+    chunk.watch(0);
+    assert_eq!(wait(bench.store.fill_unknown(&chunk, 0, &vec![1; 4096].into())).expect("fills"), 1);
+    let (_, slot) = chunk.map().slots().next().expect("has one");
+    let (slab, mut found) = (bench.slabs.find(slot).expect("is there"), [0; 4096]);
+    std::fs::File::open(slab.path())
+        .and_then(|file| file.read_exact_at(&mut found, slab.data_at(slot)))
+        .expect("reads");
+    assert_eq!((found, bench.read(0, 4096).expect("is sound")), ([1; 4096], vec![1; 4096]));
 }
 
 #[test]
@@ -247,15 +311,14 @@ fn a_block_that_is_written_while_a_peer_is_asked_is_not_mended() {
         [&data[..], &crate::store::checksum::crc32c(&data).to_le_bytes()].concat()
     });
     let bench = Bench::new();
-    let write = |bytes| bench.store.write(id(), range(0, 4096), bytes, Merge::Verified, Patience::Blocking);
-    write(&old).expect("writes");
+    write(&bench.store, id(), 0, &old, Merge::Verified);
     bench.write_raw(0, 77, &[8]);
 
     let chunk = bench.store.get(id()).expect("exists");
     chunk.watch(0);
-    write(&new).expect("writes");
+    write(&bench.store, id(), 0, &new, Merge::Verified);
 
-    assert!(!chunk.mend(0, &old).expect("compares"), "although it matches the checksum");
+    assert!(!bench.mend(&chunk, 0, &old), "although it matches the checksum");
     assert_eq!(bench.read(0, 4096).expect("is sound"), new);
 }
 
@@ -267,16 +330,16 @@ fn a_damaged_block_is_mended_by_the_right_bytes_only() {
     let read = || bench.read(0, 16_384);
     assert!(matches!(read(), Err(StoreError::Corrupt { block: 1, .. })));
     for wrong in [vec![8; 4096], vec![7; 4095], vec![0; 4096], Vec::new()] {
-        assert!(!bench.store.get(id()).expect("exists").mend(1, &wrong).expect("compares"));
+        assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 1, &wrong));
     }
-    assert!(!bench.store.get(id()).expect("exists").mend(9, &[0; 4096]).expect("was never written"));
-    assert!(bench.store.get(id()).expect("exists").mend(1, &[7; 4096]).expect("writes"));
+    assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 9, &[0; 4096]));
+    assert!(bench.mend(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
     assert_eq!(read().expect("is sound"), vec![7; 16_384]);
 
     // If a part of a damaged block was written, its checksum is no longer known.
     bench.write_raw(1, 77, &[8]);
     apply(&bench.store, &Op::Write(4096, 512, 9), Merge::Verified);
-    assert!(!bench.store.get(id()).expect("exists").mend(1, &[7; 4096]).expect("compares"));
+    assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
 }
 
 #[test]
@@ -284,15 +347,7 @@ fn volumes_are_counted_and_deleted() {
     let bench = Bench::new();
     let chunk = |volume, index| ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) };
     for (volume, index, length) in [(1, 0, 1), (1, 1, 65_537), (2, 0, 1)] {
-        let bytes = vec![1; length as usize];
-        let done = bench.store.write(
-            chunk(volume, index),
-            range(0, length),
-            &bytes,
-            Merge::Verified,
-            Patience::Blocking,
-        );
-        done.expect("writes");
+        write(&bench.store, chunk(volume, index), 0, &vec![1; length], Merge::Verified);
     }
     let part = SLOT_BYTES;
     assert_eq!(bench.store.usage(), [(VolumeId::new(1), 3 * part), (VolumeId::new(2), part)]);
@@ -300,8 +355,8 @@ fn volumes_are_counted_and_deleted() {
     assert_eq!(bench.store.present(), [chunk(2, 0)]);
     bench.checkpoint();
     assert_eq!(bench.slabs.usage().used, part);
-    let zeros = bench.store.read(chunk(1, 0), range(0, 10), Patience::Blocking).expect("reads");
-    assert_eq!(zeros, [0; 10]);
+    let zeros = wait(bench.store.read(chunk(1, 0), range(0, 10))).expect("reads");
+    assert_eq!(zeros[..], [0; 10]);
 }
 
 #[test]
@@ -341,16 +396,12 @@ fn a_slot_stays_taken_until_the_checkpoint_without_it_is_durable() {
 #[test]
 fn mending_a_removed_chunk_leaves_the_next_one() {
     let bench = Bench::new();
-    let write = |byte| {
-        let written =
-            bench.store.write(id(), range(0, 4096), &[byte; 4096], Merge::Verified, Patience::Blocking);
-        written.expect("writes");
-    };
+    let write = |byte| write(&bench.store, id(), 0, &[byte; 4096], Merge::Verified);
     write(1);
     let before = bench.store.get(id()).expect("exists");
     bench.store.remove(id());
     write(2);
-    assert_eq!(bench.store.fill_unknown(&before, 0, &[1; 4096]).expect("fills nothing"), 0);
+    assert_eq!(wait(bench.store.fill_unknown(&before, 0, &vec![1; 4096].into())).expect("fills nothing"), 0);
     assert_eq!(bench.read(0, 4096).expect("reads"), [2; 4096]);
 }
 
@@ -358,53 +409,25 @@ fn mending_a_removed_chunk_leaves_the_next_one() {
 #[test]
 fn a_slab_with_a_damaged_header_does_not_keep_the_server_from_starting() {
     let mut bench = Bench::new();
-    bench.store.write(id(), range(0, 4096), &[1; 4096], Merge::Verified, Patience::Blocking).expect("writes");
+    write(&bench.store, id(), 0, &[1; 4096], Merge::Verified);
     let recorded = bench.checkpoint();
     let slot = recorded[&id().into()].slots().next().expect("has a slot").1;
     let path = bench.slabs.find(slot).expect("is there").path().to_owned();
-    let file = std::fs::File::options().write(true).open(&path).expect("opens");
-    file.write_all_at(b"?", 0).expect("writes");
+    write_file(&path, b"?", 0);
     bench.crash(&recorded);
     assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { .. })));
     assert!(!path.exists());
 }
 
 #[test]
-fn a_visit_leaves_the_checksums_in_memory_as_they_were() {
-    for is_used in [false, true] {
-        let mut bench = Bench::new();
-        apply(&bench.store, &Op::Write(0, 4096, 7), Merge::Verified);
-        let maps = bench.checkpoint();
-        bench.crash(&maps);
-        if is_used {
-            bench.read(0, 4096).expect("reads");
-        }
-        let is_sound = || bench.store.visit(id()).expect("exists").verify(0..1).expect("reads").is_empty();
-        assert!(is_sound());
-        assert_eq!(bench.store.disk().cached_chunks(), usize::from(is_used));
-        // A wrong checksum on the disk shows whether the right one is still in memory.
-        let (_, slot) = maps[&id().into()].slots().next().expect("a slot");
-        let slab = bench.slabs.find(slot).expect("is there");
-        slab.file().expect("is open").write_all_at(&[9; 4], slab.sums_at(slot)).expect("writes");
-        assert_eq!(is_sound(), is_used);
-    }
-}
-
-#[test]
-fn doubts_can_be_ended_after_other_chunks_have_filled_the_cache() {
+fn a_wrong_checksum_on_the_disk_is_found() {
     let mut bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 4096, 7), Merge::Verified);
-    let recorded = bench.checkpoint();
-    bench.write_raw(0, 3000, &[8]);
-    bench.crash(&recorded);
-    apply(&bench.store, &Op::Write(0, 512, 9), Merge::Kept);
-    for index in 2..40 {
-        let other = ChunkId { index: ChunkIndex::new(index), ..id() };
-        bench
-            .store
-            .write(other, range(0, 4096), &[1; 4096], Merge::Kept, Patience::Blocking)
-            .expect("writes");
-    }
-    bench.store.unsynced().end_doubts();
-    assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { block: 0, .. })));
+    apply(&bench.store, &Op::Write(0, 8192, 7), Merge::Verified);
+    let maps = bench.checkpoint();
+    let (_, slot) = maps[&id().into()].slots().next().expect("a slot");
+    let slab = bench.slabs.find(slot).expect("is there");
+    write_file(slab.path(), &[9; 4], slab.sums_at(slot));
+
+    bench.crash(&maps);
+    assert_eq!(wait(bench.store.get(id()).expect("exists").verify(0..2)).expect("reads"), [0]);
 }

@@ -6,58 +6,52 @@ use super::ChunkStore;
 use crate::store::chunk::Chunk;
 use crate::store::history::MapId;
 use crate::store::map::Map;
-use crate::store::{Patience, StoreError};
 use spline_types::{ChunkChanges, ChunkId, Era, View, VolumeId};
 use std::sync::Arc;
 
-/// How often a read starts again because its map was replaced meanwhile. For a living snapshot that happens once.
-const TRIES: usize = 4;
+/// A chunk as a view had it at one moment. The living map may be kept and then changed while it is looked at.
+pub struct Viewed {
+    id: ChunkId,
+    view: View,
+    candidate: Option<(Arc<Chunk>, Arc<Map>)>,
+}
+
+impl Viewed {
+    /// The chunk and its map; `None` if the view has none.
+    pub fn found(&self) -> Option<(&Chunk, &Map)> {
+        let (chunk, map) = self.candidate.as_ref()?;
+        (!self.view.snapshot || map.history.since <= self.view.era).then_some((chunk, map))
+    }
+}
 
 impl ChunkStore {
-    /// Calls `look` with the chunk as a view has it, or with `None` if it has none. The living map may be kept and then changed while
-    /// `look` runs, so it may be called again.
-    ///
-    /// # Errors
-    /// Those of `look`; `WouldBlock` if the chunk is being changed.
-    pub fn viewed<T>(
-        &self,
-        id: ChunkId,
-        view: View,
-        patience: Patience,
-        look: impl Fn(Option<(&Arc<Chunk>, Arc<Map>)>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        let find = || if view.snapshot { self.first_after(id, view.era) } else { self.find(id.into()) };
-        for _ in 0..TRIES {
-            let Some(chunk) = find() else { return look(None) };
-            let map = chunk.map_within(patience)?;
-            let seen = look((!view.snapshot || map.history.since <= view.era).then_some((&chunk, map)));
-            if find().is_some_and(|again| Arc::ptr_eq(&again, &chunk)) {
-                return seen;
-            }
-        }
-        Err(StoreError::WouldBlock)
+    /// Returns a chunk as a view has it now. What is read from it counts only if it [is current](ChunkStore::is_current) afterwards.
+    pub fn view(&self, id: ChunkId, view: View) -> Viewed {
+        let candidate = self.candidate(id, view).map(|chunk| (Arc::clone(&chunk), chunk.map()));
+        Viewed { id, view, candidate }
     }
 
-    /// Compares all chunks of a snapshot with an older one, which need not live. Blocks.
-    ///
-    /// # Errors
-    /// As [`ChunkStore::viewed`].
-    pub fn changes(
-        &self,
-        volume: VolumeId,
-        snapshot: Era,
-        base: Era,
-    ) -> Result<Vec<ChunkChanges>, StoreError> {
+    /// Whether the view still means the same map. For a living snapshot that changes once.
+    pub fn is_current(&self, viewed: &Viewed) -> bool {
+        let Some((chunk, _)) = &viewed.candidate else { return true };
+        self.candidate(viewed.id, viewed.view).is_some_and(|again| Arc::ptr_eq(&again, chunk))
+    }
+
+    /// Compares all chunks of a snapshot with an older one, which need not live.
+    pub fn changes(&self, volume: VolumeId, snapshot: Era, base: Era) -> Vec<ChunkChanges> {
         let view = View { era: snapshot, snapshot: true, layered: false };
-        let mut changes = Vec::new();
-        for id in self.chunks_of(volume) {
-            let map = self.viewed(id, view, Patience::Blocking, |found| Ok(found.map(|(_, map)| map)))?;
-            changes.extend(map.map(|map| {
-                let changed = if base < Era::FIRST { map.filled() } else { map.history.changed_after(base) };
-                ChunkChanges { index: id.index, changed, filled: map.filled() }
-            }));
-        }
-        Ok(changes)
+        let changes = |id: ChunkId| {
+            let viewed =
+                std::iter::repeat_with(|| self.view(id, view)).find(|viewed| self.is_current(viewed))?;
+            let (_, map) = viewed.found()?;
+            let changed = if base < Era::FIRST { map.filled() } else { map.history.changed_after(base) };
+            Some(ChunkChanges { index: id.index, changed, filled: map.filled() })
+        };
+        self.chunks_of(volume).into_iter().filter_map(changes).collect()
+    }
+
+    fn candidate(&self, id: ChunkId, view: View) -> Option<Arc<Chunk>> {
+        if view.snapshot { self.first_after(id, view.era) } else { self.get(id) }
     }
 
     /// The oldest map of a chunk that did not end before a snapshot. It is the snapshot's, unless it began after it.

@@ -68,7 +68,7 @@ impl Slabs {
         if is_back {
             slots.into_iter().for_each(|slot| state.space.give(slot));
             drop(state);
-            self.changed.notify_all();
+            self.notify();
         } else {
             state.lent.extend(slots);
         }

@@ -24,6 +24,10 @@ const LAST_RESORT: u64 = HEADROOM / 2;
 const GROWTH: u32 = 4;
 /// within these limits: 64 MiB and 1 GiB. Fewer files take less time to sync.
 pub(super) const SLAB_SLOTS: (u32, u32) = (4 * STEP, 64 * STEP);
+/// FALLOC_FL_WRITE_ZEROES, from Linux 6.17 on, for disks that can zero a range without writing it. The first write of a block then costs
+/// the file system no journal commit.
+const WRITE_ZEROES: FallocateFlags = FallocateFlags::from_bits_retain(0x80);
+
 impl Slabs {
     /// Returns for how many more slots the filesystem has room.
     pub(super) fn room(&self) -> u64 {
@@ -78,7 +82,7 @@ impl Slabs {
         }
         let again = state.refused.is_none();
         drop(state);
-        self.changed.notify_all();
+        self.notify();
         again
     }
 
@@ -107,7 +111,9 @@ impl Slabs {
         }
         let (new, path) = (self.dir.join("new-slab"), self.dir.join(Kind::Made.name(first)));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
-        let ready = fallocate(&file, FallocateFlags::empty(), 0, Slab::bytes(slots)).map_err(io::Error::from);
+        let allocate = |how| fallocate(&file, how, 0, Slab::bytes(slots));
+        let ready =
+            allocate(WRITE_ZEROES).or_else(|_| allocate(FallocateFlags::empty())).map_err(io::Error::from);
         let ready = ready.and_then(|()| Slab::format(&file, first, slots, self.level.get()));
         let ready =
             ready.and_then(|()| fs::rename(&new, &path)).and_then(|()| File::open(&self.dir)?.sync_all());

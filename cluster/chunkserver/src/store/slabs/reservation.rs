@@ -29,20 +29,20 @@ impl Slabs {
     /// Reserves `slots` for a change that is about to be logged.
     ///
     /// # Errors
-    /// The reason, if there is no room for them. `WouldBlock` if there may be room after other changes were applied, or after
+    /// The reason, if there is no room for them. `Busy` if there may be room after other changes were applied, or after
     /// a checkpoint.
     pub fn reserve(self: &Arc<Self>, slots: u64) -> Result<Reservation, StoreError> {
         self.has_room_for(slots).map_err(|why| match why {
             StoreError::Short(shortage) if shortage.is_room() && self.has_ending() => {
                 self.asked.store(true, Ordering::Relaxed);
-                StoreError::WouldBlock
+                StoreError::Busy
             }
             why => why,
         })?;
         let promised = self.lock().promised;
         // Without other promises a change is always allowed, because spare slots exist for writes that peers have accepted.
         if promised > 0 && self.has_room_for(PROMISERS * (promised + slots)).is_err() {
-            return Err(StoreError::WouldBlock);
+            return Err(StoreError::Busy);
         }
         self.lock().promised += slots;
         Ok(Reservation { slabs: Arc::clone(self), slots })

@@ -1,6 +1,7 @@
 //! The thread that makes slabs, limits, and what becomes of freed slots.
 
 use super::*;
+use crate::store::slot_io::tests::wait;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
@@ -21,10 +22,18 @@ pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-fn take(slabs: &Slabs, slots: u64) -> Vec<Slot> {
-    (0..slots)
-        .map(|part| slabs.take(None, part as usize % 256, Taking::Owed).expect("there is room"))
-        .collect()
+/// Takes a slot as a logged change does.
+fn owed(slabs: &Slabs, wanted: Option<Slot>, part: usize) -> Result<Slot, StoreError> {
+    loop {
+        match slabs.take(wanted, part) {
+            Some(slot) => return Ok(slot),
+            None => wait(slabs.until_free(1))?,
+        }
+    }
+}
+
+pub(crate) fn take(slabs: &Slabs, slots: u64) -> Vec<Slot> {
+    (0..slots).map(|part| owed(slabs, None, part as usize % 256).expect("there is room")).collect()
 }
 
 #[test]
@@ -57,13 +66,13 @@ fn a_chunk_gets_slots_in_its_own_order() {
     let dir = tempfile::tempdir().expect("tempdir");
     let slabs = opened(dir.path(), 2, 0);
     slabs.serve(true);
-    let first = slabs.take(None, 9, Taking::Owed).expect("there is room");
-    let other = slabs.take(None, 0, Taking::Owed).expect("there is room");
+    let first = owed(&slabs, None, 9).expect("there is room");
+    let other = owed(&slabs, None, 0).expect("there is room");
     assert_eq!((first.0 % STEP, other.0 % STEP), (9, 0));
     assert_ne!(first.0 / STEP, other.0 / STEP);
     let wanted = Some(Slot(first.0 - 4));
-    assert_eq!(slabs.take(wanted, 5, Taking::Owed).ok(), wanted);
-    assert_ne!(slabs.take(wanted, 5, Taking::Owed).ok(), wanted, "it is taken");
+    assert_eq!(owed(&slabs, wanted, 5).ok(), wanted);
+    assert_ne!(owed(&slabs, wanted, 5).ok(), wanted, "it is taken");
 }
 
 #[test]
@@ -71,7 +80,7 @@ fn a_missing_slab_is_noticed_and_its_numbers_are_not_used_again() {
     let dir = tempfile::tempdir().expect("tempdir");
     let slabs = opened(dir.path(), 1, 0);
     slabs.serve(true);
-    let slot = slabs.take(None, 3, Taking::Owed).expect("there is room");
+    let slot = owed(&slabs, None, 3).expect("there is room");
     slabs.stop();
     fs::remove_file(slabs.find(slot).expect("is there").path()).expect("removes");
     let again = opened(dir.path(), 1, 0);
@@ -80,7 +89,7 @@ fn a_missing_slab_is_noticed_and_its_numbers_are_not_used_again() {
     again.claim(&mut map);
     assert!(map.has_lost());
     again.serve(true);
-    assert!(again.take(None, 3, Taking::Owed).expect("there is room").0 > slot.0);
+    assert!(owed(&again, None, 3).expect("there is room").0 > slot.0);
 }
 
 #[test]
@@ -88,7 +97,7 @@ fn what_can_not_be_read_is_not_overwritten() {
     let dir = tempfile::tempdir().expect("tempdir");
     let slabs = opened(dir.path(), 1, 0);
     slabs.serve(true);
-    let slot = slabs.take(None, 3, Taking::Owed).expect("there is room");
+    let slot = owed(&slabs, None, 3).expect("there is room");
     let old = slabs.find(slot).expect("is there").first;
     slabs.stop();
     let again = opened(dir.path(), 1, 0);
@@ -134,7 +143,7 @@ fn free_slots_are_lent_while_others_need_the_space() {
     slabs.serve(true);
     until("all space", || slabs.usage().free == 4 * CHUNK);
     // The only slab has data, so it can not be deleted.
-    let taken = slabs.take(None, 3, Taking::Ready).expect("is free");
+    let taken = slabs.take(None, 3).expect("is free");
     let slab = slabs.find(taken).expect("is there").path().to_owned();
     let space = || fs::metadata(&slab).expect("is there").blocks() * 512;
     let before = space();
@@ -154,10 +163,10 @@ fn a_full_directory_says_so_and_recovers() {
     let taken = take(&slabs, 5 * 256);
     until("full", || slabs.full());
     let rest = take(&slabs, 256);
-    assert!(matches!(slabs.take(None, 0, Taking::Ready), Err(StoreError::WouldBlock)));
-    assert!(matches!(slabs.take(None, 0, Taking::Owed), Err(StoreError::Short(Shortage::Space))));
+    assert_eq!(slabs.take(None, 0), None);
+    assert!(matches!(owed(&slabs, None, 0), Err(StoreError::Short(Shortage::Space))));
     slabs.note_ending(1, 0);
-    assert!(matches!(slabs.reserve(1), Err(StoreError::WouldBlock)), "a checkpoint will make room");
+    assert!(matches!(slabs.reserve(1), Err(StoreError::Busy)), "a checkpoint will make room");
     slabs.note_ending(0, 1);
     assert!(matches!(slabs.reserve(1), Err(StoreError::Short(_))));
     slabs.end_names(taken);
@@ -173,7 +182,7 @@ fn no_more_is_promised_than_fits_if_peers_promise_as_much() {
     slabs.serve(true);
     until("all space", || slabs.usage().free == 4 * CHUNK);
     let first = slabs.reserve(256).expect("a chunk");
-    assert!(matches!(slabs.reserve(256), Err(StoreError::WouldBlock)), "peers may promise four more");
+    assert!(matches!(slabs.reserve(256), Err(StoreError::Busy)), "peers may promise four more");
     let little = slabs.reserve(64).expect("there is room for three times as much");
     drop((first, little));
     drop(slabs.reserve(1024).expect("one change is always allowed"));

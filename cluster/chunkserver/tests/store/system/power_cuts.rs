@@ -1,7 +1,7 @@
 //! Power cuts: a run is recorded, and the product starts on what a cut may leave at many of its points.
 
 use crate::change::{Change, Entry, chunk, window, zeros};
-use crate::device::{Device, write_back};
+use crate::device::Device;
 use crate::model::Model;
 use crate::replica::{COPYSET, Replica};
 use crate::server::{COPYSETS, Server, reboot};
@@ -12,8 +12,10 @@ use futures_util::future::{join_all, join3};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_chunkserver::command::Command;
-use spline_chunkserver::store::Patience;
+use spline_chunkserver::state_machine::Shared;
+use spline_chunkserver::store::slot_io::Page;
 use spline_types::{CopysetId, Fault, Unavailable};
+use std::collections::BTreeSet;
 use std::path::Path;
 use tokio::sync::mpsc;
 
@@ -114,7 +116,7 @@ async fn run(device: &Device, dir: &Path, (contents, mut volume): Contents, rng:
             versions.push(Version { acknowledged: device.now(), content: content.clone(), sent });
             match rng.random_range(0..10) {
                 0 => ask.send(id).expect("is heard"),
-                1 | 2 => write_back(dir, &mut StdRng::from_rng(&mut rng)),
+                1 | 2 => write_back(server.copyset(id).shared(), &mut rng).await,
                 _ => {}
             }
         }
@@ -146,6 +148,18 @@ async fn run(device: &Device, dir: &Path, (contents, mut volume): Contents, rng:
     (versions, volumes)
 }
 
+/// Has the flusher write its blocks now, and at times the checksums too, as it does when the cache is full.
+async fn write_back(shared: &Shared, rng: &mut StdRng) {
+    let mut pages = BTreeSet::new();
+    if rng.random_ratio(1, 3) {
+        for chunk in shared.store.keys().into_iter().filter_map(|key| shared.store.get(key)) {
+            pages.extend(chunk.map().slots().map(|(_, slot)| Page::of(slot)));
+        }
+    }
+    let io = &shared.store.disk().io;
+    io.persist(&pages).await.and(io.flush().await).expect("the disk works");
+}
+
 async fn submit(server: &Server, id: CopysetId, Entry { command, payload, answer }: Entry) {
     until("a change to be logged", async || {
         let found = match command {
@@ -166,8 +180,8 @@ async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Co
     let mut contents = Vec::new();
     for (number, versions) in versions.iter().enumerate() {
         let copyset = server.copyset(copyset_of(number));
-        let found = copyset.shared().store.read(chunk(number), window(), Patience::Blocking);
-        let found = Bytes::from(found.expect("a chunk reads"));
+        let found = copyset.shared().store.read(chunk(number), window()).await;
+        let found = found.expect("a chunk reads");
         let (least, most) = allowed(versions, point);
         let is_found = |version: &Version<Bytes>| version.content == found;
         assert!(
@@ -205,7 +219,7 @@ fn a_follower_keeps_what_it_has_acknowledged() {
                     model.step(&mut rng).await;
                     promises.push((device.now(), model.replicas[0].logged, model.newest[0]));
                     if rng.random_ratio(1, 5) {
-                        write_back(dir, &mut StdRng::from_rng(&mut rng));
+                        write_back(&model.replicas[0].shared, &mut rng).await;
                     }
                 }
                 model.finish().await

@@ -1,11 +1,11 @@
 //! The first start on a directory of a released build, with the power cut after each write and flush.
 
 use crate::device::Device;
-use crate::server::open_disk;
-use crate::{PATIENCE, alone, runtime, seeded};
+use crate::server::{io_thread, open_disk};
+use crate::{PATIENCE, alone, runtime, seeded, wait};
 use spline_chunkserver::identity::DataDir;
 use spline_chunkserver::state_machine::Found;
-use spline_chunkserver::store::{ChunkStore, Patience};
+use spline_chunkserver::store::ChunkStore;
 use spline_chunkserver::{Config, takeover};
 use spline_harness::tool::Tool;
 use spline_types::limits::CHUNK_PART_BYTES as PART;
@@ -93,7 +93,8 @@ fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
         takeover::take_over(dir, Level::FIRST).expect("takes over");
     }
     takeover::clean_up(dir).expect("cleans up");
-    let (disk, _) = open_disk(dir);
+    let io = io_thread();
+    let (disk, _) = open_disk(dir, &io);
     let mut parts = BTreeMap::new();
     for id in COPYSETS {
         let maps = Found::load(&disk, id, &dir.join(format!("copysets/{id}"))).expect("loads").meta.maps;
@@ -101,10 +102,7 @@ fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
         for (chunk, map) in maps {
             for (part, _) in map.slots() {
                 let range = ChunkRange::new(part as u32 * PART, PART).expect("inside");
-                parts.insert(
-                    (chunk.chunk, part),
-                    store.read(chunk, range, Patience::Blocking).expect("reads"),
-                );
+                parts.insert((chunk.chunk, part), wait(store.read(chunk, range)).expect("reads").into());
             }
         }
     }

@@ -1,0 +1,23 @@
+//! Work that must not run in the caller's task.
+
+use std::io;
+
+/// Runs work that opens, renames or syncs files on a thread that may block. The runtime has very few of them.
+///
+/// # Errors
+/// Those of `work`.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+/// Runs work to its end even if the caller stops waiting, because it holds names of slots on its way.
+///
+/// # Errors
+/// Those of `work`.
+pub async fn to_completion<T: Send + 'static>(
+    work: impl Future<Output = io::Result<T>> + Send + 'static,
+) -> io::Result<T> {
+    tokio::spawn(work).await?
+}

@@ -1,0 +1,213 @@
+//! Reads of a chunk: for guests, for other replicas, and for checks.
+//!
+//! A read holds no lock while the disk works. It notes the slots, reads them, and compares checksums. A write in between may cause a
+//! mismatch. And a slot that was given up meanwhile may hold another chunk's block, which can match. In both cases the blocks are read
+//! again through the cache, which every write keeps current, and are judged under the chunk's lock. Must not know: other replicas, rates.
+
+use super::{BLOCK, Chunk, blocks_of};
+use crate::store::StoreError;
+use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
+use crate::store::map::{PART_BLOCKS, Parts, Place, Run, Start, part_of, parts_of, within};
+use crate::store::slot_io::{Address, Stored};
+use aws_lc_rs::digest::{Context, SHA256};
+use bytes::{Buf, Bytes};
+use futures_util::future::try_join_all;
+use spline_types::ChunkRange;
+use std::num::NonZero;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+/// A part, and its hash if that is known.
+pub type PartHash = (usize, Option<NonZero<u64>>);
+
+/// Blocks of a chunk.
+#[derive(Default)]
+pub struct Blocks {
+    /// Number and checksum of each.
+    pub sums: Vec<(u32, u32)>,
+    /// Their bytes, in pieces that follow one another.
+    pub data: Vec<Bytes>,
+}
+
+/// Neighbouring blocks that were read. Damaged ones come alone.
+struct Loaded {
+    first: u32,
+    data: Bytes,
+    sums: Vec<u32>,
+    is_sound: bool,
+}
+
+impl Chunk {
+    /// Reads a range. Blocks that are not there read as zeros.
+    ///
+    /// # Errors
+    /// `Corrupt` if a block does not match its checksum or the disk can not read it; `Short`; `Io`.
+    pub async fn read(&self, range: ChunkRange) -> Result<Bytes, StoreError> {
+        self.assemble(range, self.load(blocks_of(range)).await?)
+    }
+
+    /// As [`Chunk::read`], for data that many guests read. A range within one part comes from the cache, and stays there.
+    ///
+    /// # Errors
+    /// As [`Chunk::read`].
+    pub async fn read_cached(&self, range: ChunkRange) -> Result<Bytes, StoreError> {
+        let blocks = blocks_of(range);
+        if parts_of(&blocks).len() == 1 {
+            let mut tries = 0;
+            let judge = || {
+                tries += 1;
+                self.judge(&blocks)
+            };
+            let loaded = self.io.retry(judge).await?;
+            self.io.metrics.block_hits.inc_by(if tries == 1 { loaded.len() as u64 } else { 0 });
+            if let Ok(data) = self.assemble(range, loaded) {
+                return Ok(data);
+            }
+            self.uncache(&blocks);
+        }
+        Box::pin(self.read(range)).await
+    }
+
+    /// Returns the blocks that do not match their checksums.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn verify(&self, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
+        Ok(self
+            .load(blocks)
+            .await?
+            .iter()
+            .filter(|loaded| !loaded.is_sound)
+            .map(|loaded| loaded.first)
+            .collect())
+    }
+
+    /// Returns the blocks of a range that are there, with their checksums. A damaged block keeps its checksum if that is known.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn export(&self, blocks: Range<u32>) -> Result<Blocks, StoreError> {
+        let mut out = Blocks::default();
+        for Loaded { first, data, sums, .. } in self.load(blocks).await? {
+            out.sums.extend((first..).zip(sums));
+            out.data.push(data);
+        }
+        Ok(out)
+    }
+
+    /// Returns each part with 64 bits of the SHA-256 of its blocks, or with `None` if one of them does not match its checksum. Zeros count
+    /// as holes, because a replica may have filled a hole with them. No CRC would do: guests put CRCs into their blocks.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn hashes(&self, parts: Parts) -> Result<Vec<PartHash>, StoreError> {
+        let mut hashes = Vec::new();
+        for part in parts.iter() {
+            let all = self.load(part as u32 * PART_BLOCKS..(part as u32 + 1) * PART_BLOCKS).await?;
+
+            let mut hash = Context::new(&SHA256);
+            let blocks = all.iter().flat_map(|loaded| (loaded.first..).zip(loaded.data.chunks_exact(BLOCK)));
+            for (block, bytes) in blocks.filter(|(_, bytes)| *bytes != ZERO_BLOCK) {
+                hash.update(&block.to_le_bytes());
+                hash.update(bytes);
+            }
+            let is_sound = all.iter().all(|loaded| loaded.is_sound);
+            hashes.push((part, NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound)));
+        }
+        Ok(hashes)
+    }
+
+    /// Returns the blocks of a range that are there, in order.
+    async fn load(&self, blocks: Range<u32>) -> Result<Vec<Loaded>, StoreError> {
+        let (mut runs, releases) = {
+            let state = self.shared();
+            (state.map.runs(blocks), self.releases.load(Ordering::SeqCst))
+        };
+        runs.retain(|run| run.start != Start::Nowhere);
+
+        if let [run] = &runs[..] {
+            return self.load_run(run, releases).await;
+        }
+        Ok(try_join_all(runs.iter().map(|run| self.load_run(run, releases)))
+            .await?
+            .into_iter()
+            .flatten()
+            .collect())
+    }
+
+    async fn load_run(&self, Run { blocks, start }: &Run, releases: u64) -> Result<Vec<Loaded>, StoreError> {
+        if let Start::At(slot, skip) = *start
+            && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
+            && self.matches(blocks.start, &data, &sums)
+            && self.releases.load(Ordering::SeqCst) == releases
+        {
+            return Ok(vec![Loaded { first: blocks.start, data, sums, is_sound: true }]);
+        }
+        Box::pin(self.load_again(blocks)).await
+    }
+
+    async fn load_again(&self, blocks: &Range<u32>) -> Result<Vec<Loaded>, StoreError> {
+        let load = |part| async move {
+            let blocks = within(part, blocks).0;
+            // It is the disk that is judged, and a failure to read must not be remembered.
+            self.uncache(&blocks);
+            let loaded = self.io.retry(|| self.judge(&blocks)).await;
+            self.uncache(&blocks);
+            loaded
+        };
+        Ok(try_join_all(parts_of(blocks).map(load)).await?.into_iter().flatten().collect())
+    }
+
+    fn uncache(&self, blocks: &Range<u32>) {
+        if let Place::At(slot) = self.shared().map.place(part_of(blocks.start)) {
+            self.io.forget(Address::new(slot, blocks.start % PART_BLOCKS), blocks.len());
+        }
+    }
+
+    /// Returns blocks of one part from memory.
+    fn judge(&self, blocks: &Range<u32>) -> Result<Vec<Loaded>, StoreError> {
+        let state = self.shared();
+        let judge = |(block, Stored { bytes, sum }): (u32, Stored)| {
+            if bytes.is_none() {
+                tracing::error!(chunk = %self.id, block, "the disk can not read a block");
+            }
+            let sum = if bytes.is_none() || state.doubtful.contains(&block) { DAMAGED } else { sum };
+            let data = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
+            Loaded { first: block, is_sound: self.matches(block, &data, &[sum]), data, sums: vec![sum] }
+        };
+        Ok(self.stored(&state.map, blocks)?.into_iter().map(judge).collect())
+    }
+
+    fn matches(&self, first: u32, data: &[u8], sums: &[u32]) -> bool {
+        self.checksums(first, data).eq(sums.iter().copied())
+    }
+
+    /// The checksums of whole blocks from `first` on.
+    pub(super) fn checksums(&self, first: u32, data: &[u8]) -> impl Iterator<Item = u32> {
+        (first..)
+            .zip(data.chunks_exact(BLOCK))
+            .map(|(block, bytes)| checksum::of_block(self.id, block, bytes))
+    }
+
+    /// Returns the bytes of `range`, of which these blocks are there.
+    fn assemble(&self, range: ChunkRange, mut all: Vec<Loaded>) -> Result<Bytes, StoreError> {
+        if let Some(damaged) = all.iter().find(|loaded| !loaded.is_sound) {
+            return Err(StoreError::Corrupt { chunk: self.key(), block: damaged.first });
+        }
+
+        let blocks = blocks_of(range);
+        let mut data =
+            all.pop_if(|only| only.sums.len() == blocks.len()).map(|only| only.data).unwrap_or_else(|| {
+                let mut data = Vec::with_capacity(blocks.len() * BLOCK);
+                for loaded in &all {
+                    data.resize((loaded.first - blocks.start) as usize * BLOCK, 0);
+                    data.extend_from_slice(&loaded.data);
+                }
+                data.resize(blocks.len() * BLOCK, 0);
+                data.into()
+            });
+        data.advance((range.offset() as usize % BLOCK).min(data.len()));
+        data.truncate(range.length() as usize);
+        Ok(data)
+    }
+}

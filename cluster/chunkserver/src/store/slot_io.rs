@@ -1,0 +1,478 @@
+//! The content of the slots, blocks and checksums, in memory and on the disk. Nothing here blocks a thread.
+//!
+//! Called by [`super::chunk`] and for large writes. Must not know: chunks, maps, what a mismatch means.
+//!
+//! A change works on memory alone: blocks go to the [`write_buffer`], checksums to the [`checksum_cache`], and the [`flusher`] writes both
+//! later. If a change needs something that is not in memory, it changes nothing and names the [`Miss`]. [`SlotIo::retry`] fetches that, into
+//! the [`block_cache`] if it is a block, and calls it again. So no lock is held while the disk works. Invariants: `bounded`.
+
+mod address;
+mod block_cache;
+mod checksum_cache;
+mod flusher;
+mod metrics;
+mod write_buffer;
+
+pub use address::{Address, Page};
+pub use metrics::Metrics;
+
+use super::map::Slot;
+use super::slab::Slab;
+use super::waits::Waits;
+use super::{Slabs, StoreError};
+use block_cache::{BLOCK_COST, BlockCache};
+use bytes::Bytes;
+use checksum_cache::{ChecksumCache, PAGE_COST};
+use flusher::{Barrier, ROUND_BLOCKS, ROUND_PAGES};
+use futures_util::future::{join, join_all, try_join_all};
+use rustix::io::Errno;
+use spline_disk::{AlignedBuffer, DiskQueue};
+use spline_types::limits::CHUNK_BLOCK_BYTES;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+use tokio::sync::{Notify, Semaphore, oneshot};
+use write_buffer::WriteBuffer;
+
+const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
+/// Changes wait while the write buffer has so many blocks: 16 MiB. It takes the flusher a fraction of a second.
+const BUFFER_BLOCKS: usize = 4096;
+/// The least memory for the caches. With less, what one change needs could evict what another has just fetched.
+pub const CACHE_BYTES_MIN: u64 = 32 << 20;
+/// The part of it that checksums leave to blocks.
+const BLOCK_BYTES_MIN: usize = 24 << 20;
+/// Most reads into the cache at once. Together they take a third of that, so they do not evict one another.
+const FETCHES: usize = 64;
+/// Most slabs that a round syncs for one checkpoint.
+const ROUND_SLABS: usize = 16;
+
+/// What an operation needs before it can be carried out.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Miss {
+    /// So many blocks of a slot from this one on, with their checksums.
+    Blocks(Address, usize),
+    /// These pages of checksums.
+    Pages(BTreeSet<Page>),
+    /// So many free slots.
+    Slots(u64),
+    /// That this page of checksums is durable.
+    Durable(Page),
+}
+
+/// A block as its slot has it, or will have it.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    /// `None` if the disk can not read it.
+    pub bytes: Option<Bytes>,
+    /// The checksum that it should have.
+    pub sum: u32,
+}
+
+/// Reads and writes the slots of a data directory.
+pub struct SlotIo {
+    /// The slabs.
+    pub slabs: Arc<Slabs>,
+    /// Counters.
+    pub metrics: Metrics,
+    queue: DiskQueue,
+    memory: Mutex<Memory>,
+    cache_bytes: usize,
+    fetches: Semaphore,
+    /// Wakes the flusher.
+    work: Notify,
+    /// Wakes those that wait for the flusher: it has written something, or can not.
+    progress: Notify,
+    /// What the flusher waits for.
+    waits: Waits,
+}
+
+struct Memory {
+    buffer: WriteBuffer,
+    sums: ChecksumCache,
+    blocks: BlockCache,
+    barriers: Vec<Barrier>,
+}
+
+impl Memory {
+    fn is_due(&self) -> bool {
+        self.buffer.gathered() >= ROUND_BLOCKS
+            || !self.barriers.is_empty()
+            || self.sums.surplus().next().is_some()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.buffer.gathered() == 0 && !self.is_due()
+    }
+
+    fn block(&self, at: Address) -> Option<Option<Bytes>> {
+        self.buffer.get(at).cloned().map(Some).or_else(|| self.blocks.get(at).cloned())
+    }
+}
+
+impl SlotIo {
+    /// Starts the flusher on the thread of `queue`. It runs as long as that does. Checksums and cached blocks get `cache_bytes` of memory.
+    pub fn start(slabs: Arc<Slabs>, queue: DiskQueue, cache_bytes: u64) -> Arc<Self> {
+        let cache_bytes = usize::try_from(cache_bytes.max(CACHE_BYTES_MIN)).unwrap_or(usize::MAX);
+        let memory = Memory {
+            buffer: WriteBuffer::default(),
+            sums: ChecksumCache::new((cache_bytes - BLOCK_BYTES_MIN) / PAGE_COST),
+            blocks: BlockCache::default(),
+            barriers: Vec::new(),
+        };
+        let io = Arc::new(Self {
+            slabs,
+            metrics: Metrics::default(),
+            queue,
+            memory: Mutex::new(memory),
+            cache_bytes,
+            fetches: Semaphore::new(FETCHES),
+            work: Notify::new(),
+            progress: Notify::new(),
+            waits: Waits::default(),
+        });
+        io.queue.runtime().spawn(flusher::run(Arc::clone(&io)));
+        io
+    }
+
+    /// Calls `work` until it has missed nothing.
+    ///
+    /// # Errors
+    /// Those of `work`; `Short` if the machine lacks something for what it misses; `Io`.
+    pub async fn retry<T>(&self, mut work: impl FnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
+        loop {
+            match work() {
+                // Boxed, so that the state of every request stays small.
+                Err(StoreError::Missed(miss)) => Box::pin(self.fetch(miss)).await?,
+                done => return done,
+            }
+        }
+    }
+
+    /// Gets what was missed.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn fetch(&self, miss: Miss) -> Result<(), StoreError> {
+        match miss {
+            Miss::Blocks(first, count) => {
+                let (blocks, sums) = join(self.load_blocks(first, count), self.load_page(first.page())).await;
+                blocks.and(sums)
+            }
+            Miss::Pages(pages) => {
+                try_join_all(pages.into_iter().map(|page| self.load_page(page))).await.map(drop)
+            }
+            Miss::Slots(count) => self.slabs.until_free(count).await,
+            Miss::Durable(page) => self.persist(&[page].into()).await,
+        }
+    }
+
+    /// Returns blocks of one slot from memory.
+    ///
+    /// # Errors
+    /// `Missed`.
+    pub fn cached(&self, first: Address, count: usize) -> Result<Vec<Stored>, StoreError> {
+        let mut memory = self.memory();
+        let blocks: Option<Vec<_>> = first.run(count).map(|at| memory.block(at)).collect();
+        let Some((blocks, sums)) = blocks.zip(memory.sums.get(first, count).ok()) else {
+            return Err(StoreError::Missed(Miss::Blocks(first, count)));
+        };
+        Ok(blocks.into_iter().zip(sums).map(|(bytes, sum)| Stored { bytes, sum }).collect())
+    }
+
+    /// Removes blocks from the cache, so that they are next read from the disk. So are their checksums, if that has failed before.
+    pub fn forget(&self, first: Address, count: usize) {
+        let mut memory = self.memory();
+        memory.blocks.forget(first, count);
+        memory.sums.forget_failure(first.page());
+    }
+
+    /// Whether a page of checksums is in memory.
+    pub fn has(&self, page: Page) -> bool {
+        self.memory().sums.is_complete(page)
+    }
+
+    /// Removes a page from memory, if the disk has it.
+    pub fn evict(&self, page: Page) {
+        self.memory().sums.remove_if_clean(page);
+    }
+
+    /// Returns the checksums of a run from memory.
+    ///
+    /// # Errors
+    /// A page that must be read first.
+    pub fn sums(&self, first: Address, count: usize) -> Result<Vec<u32>, Page> {
+        self.memory().sums.get(first, count)
+    }
+
+    /// Reads a run and its checksums, with one round trip to the disk. They may not match if it is written meanwhile. Returns `None` if the
+    /// disk can not read all of it.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn read(&self, first: Address, count: usize) -> Result<Option<(Bytes, Vec<u32>)>, StoreError> {
+        // Taken first: a block that is not in the buffer now is in its slot.
+        let buffered: Vec<_> =
+            self.memory().buffer.within(first, count).map(|(at, block)| (*at, block.clone())).collect();
+        let sums = self.retry(|| {
+            self.sums(first, count).map_err(|_| StoreError::Missed(Miss::Pages(first.pages(count).collect())))
+        });
+        if let (1, Some((_, block))) = (count, buffered.last()) {
+            return Ok(Some((block.clone(), sums.await?)));
+        }
+
+        let (data, sums) = join(self.read_slots(first, count), sums).await;
+        let Some(mut data) = data? else { return Ok(None) };
+        for (at, block) in buffered {
+            data.as_mut()[at.since(first) * BLOCK..][..BLOCK].copy_from_slice(&block);
+        }
+        Ok(Some((data.freeze(), sums?)))
+    }
+
+    /// Puts whole blocks into the write buffer, and sets their checksums.
+    pub fn put(&self, first: Address, data: &Bytes, sums: &[u32]) {
+        self.put_into(&mut self.memory(), first, data, sums);
+    }
+
+    /// Like [`SlotIo::put`], for one block that reaches its slot only after its checksum is durable.
+    pub fn put_after_checksum(&self, at: Address, block: &Bytes, sum: u32) {
+        let mut memory = self.memory();
+        memory.buffer.write_checksum_first(at);
+        self.put_into(&mut memory, at, block, &[sum]);
+    }
+
+    fn put_into(&self, memory: &mut Memory, first: Address, data: &Bytes, sums: &[u32]) {
+        debug_assert_eq!(data.len(), sums.len() * BLOCK);
+        let was_idle = memory.is_idle();
+        for number in 0..sums.len() {
+            memory.buffer.put(first + number, data.slice(number * BLOCK..(number + 1) * BLOCK));
+        }
+        memory.blocks.forget(first, sums.len());
+        memory.sums.set(first, sums);
+
+        if was_idle || memory.is_due() {
+            self.work.notify_one();
+        }
+    }
+
+    /// Sets the checksums of a run.
+    pub fn set_sums(&self, first: Address, sums: &[u32]) {
+        let mut memory = self.memory();
+        memory.sums.set(first, sums);
+        if memory.is_due() {
+            self.work.notify_one();
+        }
+    }
+
+    /// Waits until the write buffer takes more. From half of it on, work in the background first lets a round pass.
+    ///
+    /// # Errors
+    /// `Short` if the flusher lacks something; `Io` if it has failed.
+    pub async fn until_room(&self, is_background: bool) -> Result<(), StoreError> {
+        if is_background && self.memory().buffer.len() >= BUFFER_BLOCKS / 2 {
+            self.flush().await?;
+        }
+
+        let has_room = || {
+            let memory = self.memory();
+            memory.buffer.len() < BUFFER_BLOCKS && !memory.sums.is_full()
+        };
+        if has_room() {
+            return Ok(());
+        }
+        self.metrics.buffer_waits.inc();
+        self.until(has_room).await
+    }
+
+    /// Makes everything durable that was put so far into the slots of these pages, and the pages.
+    ///
+    /// # Errors
+    /// `Short` if the flusher lacks something; it may then be called again. `Io` if the disk has failed.
+    pub async fn persist(&self, pages: &BTreeSet<Page>) -> Result<(), StoreError> {
+        let slabs = pages.iter().filter_map(|page| Some(Slot(self.slabs.find(page.first_slot())?.first)));
+        let mut slabs = Vec::from_iter(slabs);
+        slabs.dedup();
+
+        for pages in Vec::from_iter(pages.iter().copied()).chunks(ROUND_PAGES) {
+            self.barrier(pages.to_vec(), Vec::new()).await?;
+        }
+        for slabs in slabs.chunks(ROUND_SLABS) {
+            self.barrier(Vec::new(), slabs.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the slots have all blocks that were put so far. Nothing is synced.
+    ///
+    /// # Errors
+    /// As [`SlotIo::persist`].
+    pub async fn flush(&self) -> Result<(), StoreError> {
+        self.barrier(Vec::new(), Vec::new()).await
+    }
+
+    /// Writes whole slots of one slab durably, past the write buffer. Nobody else may have a name for them. Their checksums are not set.
+    ///
+    /// # Errors
+    /// If there is no room, or the disk fails.
+    pub async fn write_slots(&self, slab: &Arc<Slab>, runs: &[(Slot, Bytes)]) -> Result<(), StoreError> {
+        let blocks = |(slot, data): &(Slot, Bytes)| (Address::new(*slot, 0), data.len() / BLOCK);
+        // What an earlier owner has left in the buffer must not land on top.
+        if runs
+            .iter()
+            .map(blocks)
+            .any(|(first, count)| self.memory().buffer.within(first, count).next().is_some())
+        {
+            self.flush().await?;
+        }
+
+        let writes = runs.iter().map(|(slot, data)| self.write(slab, slab.data_at(*slot), data.clone()));
+        let written: Result<(), _> = join_all(writes).await.into_iter().collect();
+        runs.iter().map(blocks).for_each(|(first, count)| self.forget(first, count));
+        written?;
+        self.sync(Slot(slab.first)).await
+    }
+
+    /// The number of chunks for which the checksums in memory would be enough.
+    pub fn cached_chunks(&self) -> usize {
+        self.memory().sums.len().div_ceil(4)
+    }
+
+    async fn barrier(&self, pages: Vec<Page>, slabs: Vec<Slot>) -> Result<(), StoreError> {
+        self.ensure_flushing()?;
+        let (passed, outcome) = oneshot::channel();
+        self.memory().barriers.push(Barrier { pages, slabs, passed });
+        self.work.notify_one();
+
+        tokio::select! {
+            biased;
+            passed = outcome => passed.map_err(|_| io::Error::other("the flusher has stopped").into()),
+            trouble = self.until(|| false) => trouble,
+        }
+    }
+
+    /// Waits until `holds`, as long as the flusher makes progress.
+    async fn until(&self, holds: impl Fn() -> bool) -> Result<(), StoreError> {
+        loop {
+            // Made before the checks, so that no progress is missed.
+            let progress = self.progress.notified();
+            if holds() {
+                return Ok(());
+            }
+            self.ensure_flushing()?;
+            progress.await;
+        }
+    }
+
+    fn ensure_flushing(&self) -> Result<(), StoreError> {
+        self.slabs.ensure_sound()?;
+        self.waits.first().map_or(Ok(()), |shortage| Err(StoreError::Short(shortage)))
+    }
+
+    async fn load_blocks(&self, first: Address, count: usize) -> Result<(), StoreError> {
+        let _permit = self.fetches.acquire().await;
+        let ticket = {
+            let memory = &mut *self.memory();
+            if first.run(count).all(|at| memory.block(at).is_some()) {
+                return Ok(());
+            }
+            let limit = self.cache_bytes.saturating_sub(memory.sums.len() * PAGE_COST).max(BLOCK_BYTES_MIN)
+                / BLOCK_COST;
+            memory.blocks.begin_read(first, count, limit, |at| memory.buffer.get(at).is_none())
+        };
+
+        let mut blocks = Vec::with_capacity(count);
+        if let Some(data) = self.read_slots(first, count).await?.map(AlignedBuffer::freeze) {
+            blocks.extend((0..count).map(|number| Some(data.slice(number * BLOCK..(number + 1) * BLOCK))));
+        }
+        // One bad sector must not cost the other blocks of its run.
+        for at in first.run(count).skip(blocks.len()) {
+            blocks.push(self.read_slots(at, 1).await?.map(AlignedBuffer::freeze));
+        }
+
+        let mut memory = self.memory();
+        memory.blocks.end_read(first, ticket, blocks);
+        self.measure(&memory);
+        Ok(())
+    }
+
+    /// While the disk can not read a page, the blocks count as damaged whose checksums are not in memory.
+    async fn load_page(&self, page: Page) -> Result<(), StoreError> {
+        let Some(ticket) = self.memory().sums.begin_load(page) else { return Ok(()) };
+        self.metrics.page_reads.inc();
+
+        let mut stored = None;
+        if let Some(slab) = self.slabs.find(page.first_slot()) {
+            stored = self.read_file(&slab, slab.sums_at(page.first_slot()), BLOCK).await?;
+            if stored.is_none() {
+                tracing::error!(path = %slab.path().display(), ?page, "the disk can not read checksums");
+            }
+        }
+
+        let sums = stored
+            .as_ref()
+            .map(|data| data.as_ref().as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)));
+        let mut memory = self.memory();
+        memory.sums.end_load(page, ticket, sums);
+        self.measure(&memory);
+        Ok(())
+    }
+
+    /// `None` also if the slot was given up meanwhile, and its slab deleted.
+    async fn read_slots(&self, first: Address, count: usize) -> Result<Option<AlignedBuffer>, StoreError> {
+        let Some(slab) = self.slabs.find(first.slot()) else { return Ok(None) };
+        self.read_file(&slab, slab.block_at(first), count * BLOCK).await
+    }
+
+    /// `None` if a sector can not be read.
+    async fn read_file(
+        &self,
+        slab: &Arc<Slab>,
+        at: u64,
+        bytes: usize,
+    ) -> Result<Option<AlignedBuffer>, StoreError> {
+        match self.queue.read(&self.slabs.file(slab).await?, at, bytes).await {
+            // Direct IO passes on the disk's own word for a medium error.
+            Err(error)
+                if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ)) =>
+            {
+                Ok(None)
+            }
+            read => Ok(Some(read?)),
+        }
+    }
+
+    async fn write(&self, slab: &Arc<Slab>, at: u64, data: Bytes) -> Result<(), StoreError> {
+        self.queue.write(&self.slabs.file(slab).await?, at, data).await?;
+        slab.note_write();
+        Ok(())
+    }
+
+    /// Syncs the slab of a slot. All copysets share the slabs, and the kernel reports a failure only once, so the server then stops.
+    async fn sync(&self, slot: Slot) -> Result<(), StoreError> {
+        let Some(slab) = self.slabs.find(slot) else { return Ok(()) };
+        let Some(syncing) = slab.begin_sync().await else { return Ok(()) };
+        self.slabs.ensure_sound()?;
+
+        if let Err(error) = self.queue.sync(&self.slabs.file(&slab).await?).await {
+            let error = StoreError::Io(io::Error::other(format!("{error} path={}", slab.path().display())));
+            self.slabs.fail(&error);
+            self.progress.notify_waiters();
+            return Err(error);
+        }
+        syncing.succeeded();
+        Ok(())
+    }
+
+    fn measure(&self, memory: &Memory) {
+        self.metrics.buffered_bytes.set((memory.buffer.len() * BLOCK) as i64);
+        self.metrics
+            .cached_bytes
+            .set((memory.sums.len() * PAGE_COST + memory.blocks.len() * BLOCK_COST) as i64);
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().expect("no panic under the lock")
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,263 @@
+//! The write buffer and its flusher, on a disk that fails, stalls or runs full.
+
+use super::*;
+use crate::store::slabs::tests::{opened, take, until};
+use futures_util::FutureExt;
+use spline_disk::{Access, AccessKind, Engine, IoThread};
+use spline_process::shortage::Shortage;
+use std::future::ready;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+/// Slabs with an IO thread. Dropping them is like a kill: what is only in memory is lost.
+pub(crate) struct Running {
+    pub(crate) io: Arc<SlotIo>,
+    _thread: IoThread,
+}
+
+impl Running {
+    pub(crate) fn open(dir: &Path, capacity: u64) -> Self {
+        Self::on(opened(dir, 1, capacity), DiskQueue::clone)
+    }
+
+    /// `queue` may add faults to the thread's queue.
+    pub(crate) fn on(slabs: Arc<Slabs>, queue: impl FnOnce(&DiskQueue) -> DiskQueue) -> Self {
+        let thread = IoThread::start("test", Engine::IoUring).expect("starts");
+        Self { io: SlotIo::start(slabs, queue(thread.queue()), 0), _thread: thread }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.io.slabs.stop();
+    }
+}
+
+/// Waits for a future, also inside a task.
+pub(crate) fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
+    });
+    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join()).expect("does not panic")
+}
+
+struct Bench {
+    running: Running,
+    slab: Arc<Slab>,
+    /// The first block of a slot.
+    at: Address,
+    _dir: tempfile::TempDir,
+}
+
+impl Bench {
+    fn new<F: Future<Output = io::Result<usize>> + Send + 'static>(
+        faults: impl Fn(Access) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(faults));
+        running.io.slabs.serve(true);
+        let slot = take(&running.io.slabs, 1)[0];
+        let slab = running.io.slabs.find(slot).expect("is there");
+        Self { running, slab, at: Address::new(slot, 0), _dir: dir }
+    }
+
+    /// Returns a bench whose writes wait until the sender says true.
+    fn stalled() -> (Self, watch::Sender<bool>) {
+        let (open, is_open) = watch::channel(false);
+        let gate = move |access: Access| {
+            let mut is_open = is_open.clone();
+            async move {
+                let _ = is_open.wait_for(|is_open| *is_open || access.kind != AccessKind::Write).await;
+                Ok(access.bytes)
+            }
+        };
+        (Self::new(gate), open)
+    }
+
+    fn put(&self, skip: usize, byte: u8) {
+        self.running.io.put(self.at + skip, &vec![byte; BLOCK].into(), &[byte.into()]);
+    }
+
+    /// The first byte of each block, and the checksums.
+    fn read(&self, count: usize) -> (Vec<u8>, Vec<u32>) {
+        let (data, sums) = wait(self.running.io.read(self.at, count)).expect("reads").expect("is readable");
+        (data.into_iter().step_by(BLOCK).collect(), sums)
+    }
+
+    fn on_disk(&self) -> u8 {
+        let mut byte = [0];
+        let file = std::fs::File::open(self.slab.path()).expect("opens");
+        file.read_exact_at(&mut byte, self.slab.block_at(self.at)).expect("reads");
+        byte[0]
+    }
+
+    fn persist(&self) -> Result<(), StoreError> {
+        wait(self.running.io.persist(&[self.at.page()].into()))
+    }
+
+    fn until_a_round_has_begun(&self) {
+        until("a round", || self.running.io.memory().buffer.gathered() == 0);
+    }
+}
+
+#[test]
+fn reads_see_the_buffer_and_a_checkpoint_waits_for_it() {
+    let (bench, open) = Bench::stalled();
+    bench.put(0, 1);
+    bench.put(2, 2);
+    bench.until_a_round_has_begun();
+    bench.put(0, 3);
+    assert_eq!(bench.read(3), (vec![3, 0, 2], vec![3, 0, 2]));
+    assert_eq!(bench.read(1).0, [3]);
+
+    let pages = [bench.at.page()].into();
+    let mut persisting = Box::pin(bench.running.io.persist(&pages));
+    assert!(persisting.as_mut().now_or_never().is_none());
+    open.send_replace(true);
+    wait(persisting).expect("is durable");
+    assert_eq!((bench.on_disk(), bench.running.io.memory().buffer.len()), (3, 0));
+}
+
+#[test]
+fn a_full_buffer_holds_changes_back_and_the_background_first() {
+    let (bench, open) = Bench::stalled();
+    let has_room = |is_background| bench.running.io.until_room(is_background).now_or_never().is_some();
+    (0..BUFFER_BLOCKS / 2).for_each(|block| bench.put(block, 1));
+    assert_eq!([true, false].map(has_room), [false, true]);
+    (BUFFER_BLOCKS / 2..BUFFER_BLOCKS).for_each(|block| bench.put(block, 1));
+    assert!(!has_room(false));
+
+    open.send_replace(true);
+    wait(bench.running.io.until_room(true)).expect("there is room again");
+}
+
+#[test]
+fn what_an_earlier_owner_has_buffered_does_not_land_on_a_large_write() {
+    let (bench, open) = Bench::stalled();
+    bench.put(0, 1);
+    bench.until_a_round_has_begun();
+    bench.put(0, 2);
+
+    let runs = [(bench.at.slot(), vec![3; 16 * BLOCK].into())];
+    let mut large = Box::pin(bench.running.io.write_slots(&bench.slab, &runs));
+    assert!(large.as_mut().now_or_never().is_none());
+    open.send_replace(true);
+    wait(large).expect("writes");
+    assert_eq!((bench.read(1).0, bench.persist().is_ok(), bench.on_disk()), (vec![3], true, 3));
+}
+
+#[test]
+fn a_merged_block_is_written_after_its_checksum_is_durable() {
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&seen);
+    let bench = Bench::new(move |access| {
+        noted.lock().expect("no panic").push((access.kind, access.at));
+        ready(Ok(access.bytes))
+    });
+    bench.running.io.put_after_checksum(bench.at, &vec![1; BLOCK].into(), 7);
+    wait(bench.running.io.flush()).expect("writes");
+
+    let (page, block) = (bench.slab.sums_at(bench.at.page().first_slot()), bench.slab.block_at(bench.at));
+    let expected = [
+        (AccessKind::Read, page),
+        (AccessKind::Write, page),
+        (AccessKind::Sync, 0),
+        (AccessKind::Write, block),
+    ];
+    assert_eq!(*seen.lock().expect("no panic"), expected);
+}
+
+#[test]
+fn a_checksum_is_read_together_with_its_block() {
+    // Each read waits for the other.
+    let both = Arc::new(tokio::sync::Barrier::new(2));
+    let bench = Bench::new(move |access| {
+        let both = Arc::clone(&both);
+        async move { Ok(both.wait().map(|_| access.bytes).await) }
+    });
+    assert_eq!(bench.read(1), (vec![0], vec![0]));
+}
+
+#[test]
+fn a_disk_without_space_delays_the_flusher_and_loses_nothing() {
+    let is_full = Arc::new(AtomicBool::new(true));
+    let asked = Arc::clone(&is_full);
+    let bench = Bench::new(move |access| {
+        let is_refused = access.kind == AccessKind::Write && asked.load(Ordering::Relaxed);
+        ready(if is_refused { Err(Errno::NOSPC.into()) } else { Ok(BLOCK) })
+    });
+    (0..3).for_each(|block| bench.put(block, 1));
+    assert!(matches!(bench.persist(), Err(StoreError::Short(Shortage::Space))));
+    assert_eq!((bench.read(3).0, bench.on_disk()), (vec![1; 3], 0));
+
+    is_full.store(false, Ordering::Relaxed);
+    until("a checkpoint", || bench.persist().is_ok());
+    assert_eq!((bench.read(3).0, bench.on_disk()), (vec![1; 3], 1));
+}
+
+#[test]
+fn a_failed_write_or_sync_stops_the_server_and_all_checkpoints() {
+    for failing in [AccessKind::Write, AccessKind::Sync] {
+        let has_failed = AtomicBool::new(false);
+        let bench = Bench::new(move |access| {
+            let fails = access.kind == failing && !has_failed.swap(true, Ordering::Relaxed);
+            ready(if fails { Err(Errno::IO.into()) } else { Ok(access.bytes) })
+        });
+        bench.put(0, 1);
+
+        for _ in 0..2 {
+            assert!(matches!(bench.persist(), Err(StoreError::Io(_))), "{failing:?}");
+        }
+        assert!(wait(bench.running.io.slabs.failed()).contains("Input/output error"));
+        assert_eq!(bench.read(1).0, [1], "what was acknowledged is still served");
+    }
+}
+
+#[test]
+fn a_page_that_can_not_be_read_for_a_moment_loses_no_checksum() {
+    let failures = Arc::new(AtomicUsize::new(0));
+    let left = Arc::clone(&failures);
+    let bench = Bench::new(move |access| {
+        let count_down =
+            || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+        ready(if access.kind == AccessKind::Read && count_down() {
+            Err(Errno::IO.into())
+        } else {
+            Ok(access.bytes)
+        })
+    });
+    let io = &bench.running.io;
+    bench.put(0, 5);
+    bench.persist().expect("is durable");
+    io.memory().sums = ChecksumCache::new(4);
+
+    failures.store(2, Ordering::Relaxed);
+    wait(io.fetch(Miss::Pages([bench.at.page()].into()))).expect("not fatal");
+    assert_eq!(io.sums(bench.at, 1), Ok(vec![crate::store::checksum::DAMAGED]));
+    bench.put(1, 6);
+    bench.persist().expect("is durable");
+    assert_eq!(bench.read(2).1, [5, 6]);
+}
+
+#[test]
+fn a_small_cache_writes_checksums_early_and_finds_them_again() {
+    let bench = Bench::new(|access| ready(Ok(access.bytes)));
+    let io = &bench.running.io;
+    io.memory().sums = ChecksumCache::new(4);
+    let starts = Vec::from_iter(
+        (0..16).map(|page| Address::new(Slot(bench.slab.first), 0) + page * address::PAGE_SUMS),
+    );
+    for (sum, at) in (100..).zip(&starts) {
+        wait(io.until_room(false)).expect("there is room");
+        io.set_sums(*at, &[sum]);
+    }
+
+    for (sum, at) in (100..).zip(&starts) {
+        assert_eq!(wait(io.read(*at, 2)).expect("reads").expect("is readable").1, [sum, 0]);
+    }
+    assert!(io.memory().sums.len() <= 6);
+}
