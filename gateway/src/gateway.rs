@@ -5,6 +5,7 @@
 use crate::buffer::BufferPool;
 use crate::config::Config;
 use crate::engine::Engines;
+use crate::event_loops::EventLoops;
 use crate::link::Links;
 use crate::listener::Listener;
 use crate::metrics::{self, Metrics};
@@ -82,6 +83,10 @@ impl Parts {
             registry: Arc::clone(&registry),
             metrics: counts,
             buffers,
+            loops: EventLoops::start().unwrap_or_else(|error| {
+                tracing::warn!(%error, "links get no threads of their own, which is slower");
+                EventLoops::default()
+            }),
             drain_limit: config.drain_limit,
         });
         Self { config, id, registry, links, guard: Guard::new(metrics), leaving }

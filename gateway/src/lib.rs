@@ -20,6 +20,7 @@ pub mod upgrade;
 mod admission;
 mod bell;
 mod buffer;
+mod event_loops;
 mod fanout;
 mod gateway;
 mod link;

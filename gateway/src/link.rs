@@ -19,6 +19,7 @@ mod tests;
 
 use crate::buffer::BufferPool;
 use crate::engine::EngineAnswer;
+use crate::event_loops::EventLoops;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 use crate::session::{Access, Caller, Membership, Order, Session};
@@ -45,6 +46,7 @@ pub(crate) struct Links {
     pub(crate) registry: Arc<Registry>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) buffers: BufferPool,
+    pub(crate) loops: EventLoops,
     /// How long a link waits for its running requests when the gateway ends or closes the volume.
     pub(crate) drain_limit: Duration,
 }

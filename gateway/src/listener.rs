@@ -109,7 +109,15 @@ impl Listener {
                 Ok(_) if tasks.len() >= LINKS_MAX => {
                     warn!(limit = LINKS_MAX, "too many links, a new one is closed");
                 }
-                Ok((stream, _)) => drop(tasks.spawn(link::serve(stream, Arc::clone(&links)))),
+                Ok((stream, _)) => {
+                    let (stream, shared) = (stream.into_std(), Arc::clone(&links));
+                    links.loops.spawn(&tasks, async {
+                        match stream.and_then(tokio::net::UnixStream::from_std) {
+                            Ok(stream) => link::serve(stream, shared).await,
+                            Err(error) => warn!(%error, "can not accept a link"),
+                        }
+                    });
+                }
                 Err(error) => {
                     warn!(%error, "can not accept a link");
                     tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -131,7 +131,10 @@ impl Reopening {
         info!(volume = %session.name, links = frozen.len(), "session is reopened");
         for frozen in frozen {
             let (begun, _) = oneshot::channel();
-            self.tasks.spawn(link::resume(frozen, Arc::clone(&session), Arc::clone(&self.links), begun));
+            self.links.loops.spawn(
+                &self.tasks,
+                link::resume(frozen, Arc::clone(&session), Arc::clone(&self.links), begun),
+            );
         }
         // The links have joined, so others may join now.
         drop(held);

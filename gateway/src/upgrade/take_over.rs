@@ -253,7 +253,7 @@ impl Entering {
         links.metrics.sessions_taken_over.inc();
         self.taken.sessions += 1;
         for link in resumed {
-            tasks.spawn(link);
+            links.loops.spawn(tasks, link);
         }
     }
 

@@ -188,6 +188,7 @@ impl Side {
         let registry =
             Arc::new(Registry::new(Box::new(source), limits, Arc::clone(&metrics), CancellationToken::new()));
         let links = Arc::new(Links {
+            loops: Default::default(),
             registry: Arc::clone(&registry),
             metrics,
             buffers: BufferPool::new(),

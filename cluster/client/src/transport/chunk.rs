@@ -10,13 +10,15 @@ use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{PoisonError, RwLock};
+use tokio::runtime::{self, Handle};
 use tokio::time::Instant;
 
-/// Most chunkserver addresses that are remembered, far more than a cluster has. If there are more, all are forgotten and connected again,
+/// Most chunkserver addresses that are remembered, and most connections: far more than a cluster has. If there are more, all are forgotten and connected again,
 /// so that old addresses do not accumulate.
-const ADDRESSES_MAX: usize = 4096;
+const ADDRESSES_MAX: usize = 16_384;
 
-/// Connections to the cluster's chunkservers, one to each, so that requests sent at the same time share a system call.
+/// Connections to the cluster's chunkservers, one to each for every runtime. So requests sent at the same time share a system call, and
+/// their answers arrive on the thread that waits for them.
 #[derive(Debug, Default)]
 pub(super) struct Chunkservers {
     known: RwLock<Known>,
@@ -25,7 +27,7 @@ pub(super) struct Chunkservers {
 #[derive(Debug, Default)]
 struct Known {
     /// By role too: a host that was accepted as a worker must get no request for a chunkserver.
-    callers: HashMap<(SocketAddr, Role), Caller>,
+    callers: HashMap<(SocketAddr, Role, runtime::Id), Caller>,
     /// Which chunkserver is expected at each address, if the metadata server has said so: an address may now belong to another one.
     greetings: HashMap<SocketAddr, Greeting>,
 }
@@ -39,7 +41,7 @@ impl Chunkservers {
         deadline: Instant,
     ) -> Outcome {
         let role = if command.copyset == CopysetId::WORKERS { Role::Worker } else { Role::Chunkserver };
-        let caller = self.caller(to, role);
+        let caller = self.ready_caller(to, role, deadline);
         let meta = |level| encode_request(command, level);
         let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await?;
         let reply = Reply::decode(&frame.meta)
@@ -69,24 +71,38 @@ impl Chunkservers {
             }
             let from = Identity { cluster: cluster.clone(), party: Party::default() };
             known.greetings.insert(*address, Greeting { from, to: party.clone() });
-            for role in Role::ALL {
-                known.callers.remove(&(*address, role));
-            }
+            known.callers.retain(|(other, ..), _| other != address);
         }
     }
 
+    /// Returns this runtime's caller. While that makes its first connection, one of another runtime does instead: those were connected in
+    /// advance for an upgrade or a takeover, during which guests wait.
+    fn ready_caller(&self, to: SocketAddr, role: Role, deadline: Instant) -> Caller {
+        let own = self.caller(to, role);
+        if !own.is_new() {
+            return own;
+        }
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let other = known
+            .callers
+            .iter()
+            .find(|((address, of, _), caller)| (*address, *of) == (to, role) && caller.is_up());
+        let Some((_, other)) = other else { return own };
+        tokio::spawn(async move { own.connect(deadline).await });
+        other.clone()
+    }
+
     fn caller(&self, to: SocketAddr, role: Role) -> Caller {
+        let key = (to, role, Handle::current().id());
         // Only complete entries are added and removed, so poisoned maps are usable.
-        if let Some(caller) =
-            self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&(to, role))
-        {
+        if let Some(caller) = self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&key) {
             return caller.clone();
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         known.make_room();
         let Known { callers, greetings } = &mut *known;
         let greeting = || greetings.get(&to).cloned().unwrap_or_default();
-        callers.entry((to, role)).or_insert_with(|| Caller::to(role, to, greeting())).clone()
+        callers.entry(key).or_insert_with(|| Caller::to(role, to, greeting())).clone()
     }
 }
 

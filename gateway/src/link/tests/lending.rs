@@ -29,7 +29,13 @@ fn links_with(dir: &Path, iops: Option<u32>) -> (Arc<Links>, String) {
     let (metrics, leaving) = (Arc::new(Metrics::new(&mut page)), CancellationToken::new());
     let limits = SessionLimits { requests: 16, bytes: 64 << 20, grace: Duration::from_secs(600) };
     let registry = Registry::new(Box::new(engines), limits, Arc::clone(&metrics), leaving);
-    let links = Links { registry: Arc::new(registry), metrics, buffers, drain_limit: PATIENCE };
+    let links = Links {
+        registry: Arc::new(registry),
+        metrics,
+        buffers,
+        loops: Default::default(),
+        drain_limit: PATIENCE,
+    };
     (Arc::new(links), format!("file:{}", image.display()))
 }
 
