@@ -1,4 +1,4 @@
-//! Runs fio once with an NBD URI or an image of Ceph, and reads the figures from its JSON.
+//! Runs fio once with an NBD URI, an image of Ceph or the arguments for another peer, and reads the figures from its JSON.
 //!
 //! Called by `main`. Must not know which server it measures. fio's nbd engine answers `--fdatasync` with an error and a figure that looks
 //! real, so runs with a non-zero `error` field are refused.
@@ -31,7 +31,10 @@ pub const WORKLOADS: [Workload; 8] = [
     Workload { name: "1M write, depth 1", rw: "write", block_bytes: 1 << 20, depth: 1 },
 ];
 
-/// The results of a run.
+/// The share of reads in a mixed workload, percent.
+pub const MIXED_READS: u32 = 70;
+
+/// The results of a run. The latencies of a mixed workload are those of its writes with fio, and of all requests otherwise.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
     /// Requests per second.
@@ -42,6 +45,8 @@ pub struct Figures {
     pub p50_us: f64,
     /// 99th percentile, microseconds.
     pub p99_us: f64,
+    /// 99.9th percentile, microseconds.
+    pub p999_us: f64,
     /// Requests completed.
     pub requests: f64,
 }
@@ -88,28 +93,85 @@ pub fn fill_image(config: &str, image: &str, workload: &Workload, span_bytes: u6
     job_of(&mut image_command(config, image, workload, span_bytes)).map(drop)
 }
 
+/// Runs `workload` on whatever fio reaches with these arguments.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_on_peer(
+    arguments: &[String],
+    workload: &Workload,
+    span_bytes: u64,
+    seconds: u32,
+) -> anyhow::Result<Figures> {
+    figures_of(
+        common(workload, span_bytes).args(arguments).arg("--time_based").arg(format!("--runtime={seconds}")),
+        workload,
+    )
+}
+
+/// Writes the first `span_bytes` there once.
+///
+/// # Errors
+/// As [`run`].
+pub fn fill_peer(arguments: &[String], workload: &Workload, span_bytes: u64) -> anyhow::Result<()> {
+    job_of(common(workload, span_bytes).args(arguments)).map(drop)
+}
+
+/// Like [`run`], but returns the requests of each second.
+///
+/// # Errors
+/// As [`run`].
+pub fn each_second(
+    uri: &str,
+    workload: &Workload,
+    span_bytes: u64,
+    seconds: u32,
+) -> anyhow::Result<Vec<f64>> {
+    let dir = tempfile::tempdir()?;
+    let mut command = command(uri, workload, span_bytes);
+    command.current_dir(dir.path()).args(["--write_iops_log=run", "--log_avg_msec=1000", "--time_based"]);
+    job_of(command.arg(format!("--runtime={seconds}")))?;
+
+    let log = std::fs::read_to_string(dir.path().join("run_iops.1.log"))?;
+    by_second(&log, seconds).context("fio's log is not understood")
+}
+
+/// A second without a line had no answer.
+fn by_second(log: &str, seconds: u32) -> Option<Vec<f64>> {
+    // The last second ends after the run.
+    let mut all = vec![0.0; seconds.saturating_sub(1) as usize];
+    for line in log.lines() {
+        let mut fields = line.split(", ").map(|field| field.parse::<f64>().ok());
+        let (end_ms, requests) = (fields.next()??, fields.next()??);
+        if let Some(second) = all.get_mut(((end_ms / 1000.0).round() as usize).saturating_sub(1)) {
+            *second = requests;
+        }
+    }
+    Some(all)
+}
+
 fn image_command(config: &str, image: &str, workload: &Workload, span_bytes: u64) -> Command {
-    let mut command = common("rbd", workload, span_bytes);
+    let mut command = common(workload, span_bytes);
     command
         .env("CEPH_CONF", config)
-        .args(["--clientname=admin", "--pool=rbd"])
+        .args(["--ioengine=rbd", "--clientname=admin", "--pool=rbd"])
         .arg(format!("--rbdname={image}"));
     command
 }
 
 fn command(uri: &str, workload: &Workload, span_bytes: u64) -> Command {
-    let mut command = common("nbd", workload, span_bytes);
-    command.arg(format!("--uri={uri}"));
+    let mut command = common(workload, span_bytes);
+    command.arg("--ioengine=nbd").arg(format!("--uri={uri}"));
     command
 }
 
-fn common(engine: &str, workload: &Workload, span_bytes: u64) -> Command {
+fn common(workload: &Workload, span_bytes: u64) -> Command {
     let mut command = Command::new("fio");
     command
-        .arg(format!("--ioengine={engine}"))
         .args(["--name=bench", "--output-format=json", "--randrepeat=0"])
         .args(["--norandommap", "--random_generator=tausworthe64", "--refill_buffers"])
         .arg(format!("--rw={}", workload.rw))
+        .arg(format!("--rwmixread={MIXED_READS}"))
         .arg(format!("--bs={}", workload.block_bytes))
         .arg(format!("--iodepth={}", workload.depth))
         .arg(format!("--size={span_bytes}"));
@@ -138,11 +200,22 @@ fn figures(job: &serde_json::Value, workload: &Workload) -> anyhow::Result<Figur
     let side = if workload.rw.contains("read") { &job["read"] } else { &job["write"] };
     let number =
         |value: &serde_json::Value, what: &str| value.as_f64().with_context(|| format!("fio gave no {what}"));
+    let both = |field| anyhow::Ok(number(&job["read"][field], field)? + number(&job["write"][field], field)?);
     Ok(Figures {
-        iops: number(&side["iops"], "iops")?,
+        iops: both("iops")?,
         mean_us: number(&side["clat_ns"]["mean"], "mean latency")? / 1e3,
         p50_us: number(&side["clat_ns"]["percentile"]["50.000000"], "median latency")? / 1e3,
         p99_us: number(&side["clat_ns"]["percentile"]["99.000000"], "p99 latency")? / 1e3,
-        requests: number(&side["total_ios"], "request count")?,
+        p999_us: number(&side["clat_ns"]["percentile"]["99.900000"], "p99.9 latency")? / 1e3,
+        requests: both("total_ios")?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_second_without_answers_counts() {
+        let log = "1000, 70, 1, 0, 0\n3002, 50, 1, 0, 0\n4000, 9, 1, 0, 0\n";
+        assert_eq!(super::by_second(log, 4), Some(vec![70.0, 0.0, 50.0]));
+    }
 }

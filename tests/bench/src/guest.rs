@@ -3,7 +3,7 @@
 //! Called by `main` for vhost-user-blk exports of Spline and others. A request that is too long for one piece of the device is sent in
 //! several. Must not know which server it measures.
 
-use crate::fio::{Figures, Workload};
+use crate::fio::{Figures, MIXED_READS, Workload};
 use crate::load::figures;
 use anyhow::ensure;
 use rand::rngs::StdRng;
@@ -40,7 +40,11 @@ pub fn run(socket: &Path, workload: &Workload, span_bytes: u64, seconds: u32) ->
     let load = Load {
         disk,
         slots,
-        reads: workload.rw.contains("read"),
+        reads: if workload.rw == "randrw" {
+            MIXED_READS
+        } else {
+            100 * u32::from(workload.rw.contains("read"))
+        },
         is_random: workload.rw.starts_with("rand"),
         block: block as u64,
         blocks,
@@ -101,7 +105,8 @@ pub fn idle(socket: &Path) -> anyhow::Result<VirtioDisk> {
 struct Load {
     disk: VirtioDisk,
     slots: Vec<Slot>,
-    reads: bool,
+    /// The share of reads, percent.
+    reads: u32,
     is_random: bool,
     block: u64,
     blocks: u64,
@@ -123,7 +128,7 @@ impl Load {
             self.disk.reap(0, 1, PATIENCE, &mut answers)?;
             let now = Instant::now();
             for answer in &answers {
-                ensure!(answer.result == 0, "request failed: reads={} error={}", self.reads, answer.result);
+                ensure!(answer.result == 0, "request failed: reads={}% error={}", self.reads, answer.result);
                 latencies.push((now - self.begun[answer.tag]).as_secs_f64() * 1e6);
                 if now - started < length {
                     self.send(answer.tag);
@@ -141,7 +146,7 @@ impl Load {
             if self.is_random { self.random.random_range(0..self.blocks) } else { self.sent % self.blocks };
         self.sent += 1;
         self.begun[slot] = Instant::now();
-        if self.reads {
+        if self.random.random_ratio(self.reads, 100) {
             self.disk.read(0, block * self.block, &self.slots[slot], slot);
         } else {
             self.disk.write(0, block * self.block, &self.slots[slot], slot);

@@ -7,13 +7,14 @@
 //!
 //! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server, [`idle`] many idle guests. [`upgrade`]
 //! measures how long guests wait when the gateway is replaced, with [`asking`]. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
-//! cluster with it; [`written`] counts what reaches the disk. [`exports`] starts many exports, [`peers`] the other
+//! cluster with it and other peers; [`counters`] and [`written`] count what that costs. [`exports`] starts many exports, [`peers`] the other
 //! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
 //! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
 //! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption.
 
 pub mod asking;
 pub mod ceph;
+pub mod counters;
 pub mod cpu;
 pub mod drain;
 pub mod exports;

@@ -129,6 +129,7 @@ pub fn figures(mut latencies: Vec<f64>, elapsed: Duration) -> Figures {
         mean_us: latencies.iter().sum::<f64>() / count as f64,
         p50_us: at(0.5),
         p99_us: at(0.99),
+        p999_us: at(0.999),
         requests: count as f64,
     }
 }

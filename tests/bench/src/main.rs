@@ -31,7 +31,7 @@ struct Args {
     #[arg(long, default_value_t = 1 << 30)]
     span: u64,
     /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph (images of Ceph RBD), replicated (our
-    /// cluster beside Ceph), failover (pauses when a leader is killed),
+    /// cluster beside Ceph and each --peer), sustained (minutes of random writes), failover (pauses when a leader is killed),
     /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
     /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers (writes after a snapshot and reads of a
     /// clone, beside Ceph), nbd-tls, backups, migration or tls (the cost of encryption; at most five rounds of a second)
@@ -40,6 +40,13 @@ struct Args {
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
     #[arg(long, default_value = "")]
     workload: String,
+    /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1 --filename=/dev/sdx'. Its first --span bytes are
+    /// overwritten. May be given several times
+    #[arg(long = "peer", value_name = "NAME=FIO_ARGUMENTS")]
+    peers: Vec<replicated::FioPeer>,
+    /// Seconds of the part sustained
+    #[arg(long, default_value_t = 300)]
+    sustained_seconds: u32,
     /// Number of upgrades, of crashes, of cuts, of migrations, and of killed leaders
     #[arg(long, default_value_t = 30)]
     upgrades: u32,
@@ -152,7 +159,11 @@ fn main() -> anyhow::Result<()> {
     }
     if wanted("replicated") {
         let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
-        text += &replicated::section(&args.workload, &run)?;
+        text += &replicated::section(&args.workload, &args.peers, &run)?;
+    }
+    if wanted("sustained") {
+        let run = replicated::Run { rounds: 1, seconds: args.sustained_seconds, span: args.span };
+        text += &replicated::sustained::section(&run)?;
     }
     if wanted("failover") {
         text += &failover::table(args.upgrades)?;

@@ -14,7 +14,9 @@ pub struct Series {
     pub p50_us: Vec<f64>,
     /// 99th percentile, microseconds.
     pub p99_us: Vec<f64>,
-    /// CPU microseconds of all server processes per request.
+    /// 99.9th percentile, microseconds.
+    pub p999_us: Vec<f64>,
+    /// CPU microseconds per request.
     pub cpu_us: Vec<f64>,
 }
 
@@ -25,6 +27,7 @@ impl Series {
         self.mean_us.push(figures.mean_us);
         self.p50_us.push(figures.p50_us);
         self.p99_us.push(figures.p99_us);
+        self.p999_us.push(figures.p999_us);
         self.cpu_us.push(cpu_seconds * 1e6 / figures.requests.max(1.0));
     }
 }
@@ -102,7 +105,7 @@ pub fn against(workload: &str, client: &str, servers: &[(String, Series)]) -> St
 }
 
 /// The median of the ratios in each round.
-fn each(ours: &[f64], theirs: &[f64], what: fn(f64, f64) -> f64) -> f64 {
+pub fn each(ours: &[f64], theirs: &[f64], what: fn(f64, f64) -> f64) -> f64 {
     let rounds = ours.iter().zip(theirs).map(|(a, b)| what(*a, b.max(f64::MIN_POSITIVE)));
     median(&rounds.collect::<Vec<_>>())
 }
@@ -134,7 +137,8 @@ mod tests {
                 iops: iops.to_vec(),
                 mean_us: latency.clone(),
                 p50_us: latency.clone(),
-                p99_us: latency,
+                p99_us: latency.clone(),
+                p999_us: latency,
                 cpu_us,
             }
         };

@@ -3,7 +3,7 @@
 //! Called by `main`. The client is the load generator, which leaves more of the processors to the servers than fio does.
 
 use crate::fio::{self, Workload};
-use crate::replicated::{Run, WORKLOADS, grow_logs};
+use crate::replicated::{Run, SMALL_WRITES, WORKLOADS, grow_logs};
 use crate::report::{self, Series};
 use crate::{cpu, load};
 use anyhow::{Context, ensure};
@@ -54,9 +54,13 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     let (secure, _keys) = certified::start(None)?;
     let sides = [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
     let mut table = report::HEAD.to_owned();
-    for workload in WORKLOADS.iter().filter(|workload| workload.depth > 1 && workload.name.contains(wanted)) {
+    // The load generator does not mix reads and writes.
+    let is_measured = |workload: &&Workload| {
+        workload.depth > 1 && workload.rw != "randrw" && workload.name.contains(wanted)
+    };
+    for workload in WORKLOADS.iter().filter(is_measured) {
         // Only small writes go through the log.
-        if workload.rw == "randwrite" {
+        if *workload == SMALL_WRITES {
             sides.iter().try_for_each(|side| grow_logs(&side.export, run.span))?;
         }
         let mut rows = ["plain", "TLS"].map(|name| (name.to_owned(), Series::default()));

@@ -2,7 +2,7 @@
 //!
 //! Called by `main`.
 
-use super::{Run, Side, WORKLOADS, start};
+use super::{Run, SMALL_READS, SMALL_WRITES, Side, start};
 use crate::cpu;
 use crate::fio::{self, Workload};
 use crate::report::{self, Series};
@@ -16,6 +16,7 @@ impl Side {
         match self {
             Self::Ceph { cluster, .. } => cluster.rbd(&["snap", "create", name]).run().map(drop),
             Self::Ours { cluster, .. } => cluster.spline(&["snapshot", "create", name]).map(drop),
+            Self::Peer(_) | Self::Guest(_) => anyhow::bail!("no snapshot can be made of {}", self.name()),
         }
     }
 
@@ -33,6 +34,7 @@ impl Side {
                 cluster.spline(&["clone", "bench@parent", "clone"])?;
                 cluster.export("clone", false).map(Some)
             }
+            Self::Peer(_) | Self::Guest(_) => Ok(None),
         }
     }
 }
@@ -44,7 +46,7 @@ impl Side {
 pub fn section(run: &Run) -> anyhow::Result<String> {
     let sides = start(run)?;
     let mut text = format!("\n## Snapshots and clones beside Ceph\n{}", report::HEAD);
-    let [_, _, writes, reads, _] = &WORKLOADS;
+    let (writes, reads) = (&SMALL_WRITES, &SMALL_READS);
     for side in &sides {
         let clone = side.make_clone()?;
         let pids = [side.pids(), clone.iter().filter_map(|export| export.nebd.id()).collect()].concat();
