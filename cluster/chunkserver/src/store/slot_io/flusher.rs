@@ -13,16 +13,18 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_disk::AlignedBuffer;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A round begins when so many blocks have gathered: they share a system call and an interrupt,
-pub(super) const ROUND_BLOCKS: usize = 32;
+/// A round begins when so many blocks have gathered, so that most syncs of the log meet no other write,
+pub(super) const ROUND_BLOCKS: usize = 512;
 /// or when one has waited this long.
 const ROUND_WAIT: Duration = Duration::from_millis(100);
-/// Most requests at once. It leaves half of the queue to reads.
-const DEPTH: usize = 32;
+/// Requests at once. Few, because the log's sync waits for them. A round that is larger than usual shows that the flusher lags, and gets
+/// more. Half of the queue is left to reads.
+const DEPTH: RangeInclusive<usize> = 8..=32;
 /// Most pages of checksums that a round writes for one reason. The blocks that gather meanwhile wait for them.
 pub(super) const ROUND_PAGES: usize = 128;
 /// How often to try again while the machine lacks something.
@@ -105,7 +107,10 @@ fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError
             tokio::time::sleep(RETRY).await;
         }
     };
-    Box::pin(stream::iter(Vec::from_iter(items)).map(Ok).try_for_each_concurrent(DEPTH, until_done))
+
+    let items = Vec::from_iter(items);
+    let depth = (DEPTH.start() * items.len() / ROUND_BLOCKS).clamp(*DEPTH.start(), *DEPTH.end());
+    Box::pin(stream::iter(items).map(Ok).try_for_each_concurrent(depth, until_done))
 }
 
 async fn write_run(io: &SlotIo, first: Address, blocks: &[Bytes]) -> Result<(), StoreError> {
