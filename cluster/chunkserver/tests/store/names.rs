@@ -7,6 +7,7 @@ use crate::server::reboot;
 use crate::{alone, runtime, until};
 use bytes::Bytes;
 use spline_chunkserver::store::StoreError;
+use spline_disk::AccessKind;
 use spline_raft::StateMachine;
 use spline_raft::wal::WalDone;
 use spline_types::limits::CHUNK_PART_BYTES as PART;
@@ -50,6 +51,16 @@ fn a_checkpoint_frees_no_slot_before_its_file_is_replaced() {
         std::fs::create_dir(replica.shared.dir.join("checkpoint.new")).expect("creates");
         replica.checkpoint().await.expect_err("a directory is in the way of its last step");
         replica.stop();
+    });
+}
+
+/// Power cuts seldom show this: the sync of the checkpoint's own file empties the disk's cache a moment later.
+#[test]
+fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
+    with_a_part(async |mut replica| {
+        write(&mut replica, Change::write(0, 4096, 2)).await;
+        replica.checkpoint().await.expect("is durable");
+        assert_eq!(*replica.last_access.borrow(), Some(AccessKind::Sync));
     });
 }
 

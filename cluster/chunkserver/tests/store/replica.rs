@@ -12,7 +12,7 @@ use spline_chunkserver::state_machine::incoming::Arriving;
 use spline_chunkserver::state_machine::meta::Meta;
 use spline_chunkserver::state_machine::{CopysetMachine, Found, Shared};
 use spline_chunkserver::store::{Chunk, Slabs, StoreError};
-use spline_disk::IoThread;
+use spline_disk::{AccessKind, IoThread};
 use spline_raft::wal::{Wal, WalDone, WalEntry};
 use spline_raft::{Checkpoint, CheckpointJob, GroupId, LogPosition, SnapshotSource, StateMachine, WalConfig};
 use spline_types::{CopysetId, Level};
@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
+use tokio::sync::watch;
 
 pub(crate) const COPYSET: CopysetId = CopysetId::new(1);
 pub(crate) const GROUP: GroupId = GroupId(1);
@@ -37,6 +38,8 @@ pub(crate) struct Replica {
     pub(crate) applied: u64,
     /// Copies of chunks that share their slots, each with the last entry that it has.
     pub(crate) kept: Vec<(u64, Arc<Chunk>)>,
+    /// What was last asked of the slabs.
+    pub(crate) last_access: watch::Receiver<Option<AccessKind>>,
     /// A checkpoint that has begun.
     job: Option<(u64, Box<dyn CheckpointJob>)>,
     _io: IoThread,
@@ -59,15 +62,29 @@ impl Replica {
         // Without a cache, entries are read back from their slots.
         let config = WalConfig { cache_bytes: 0, ..short_log(&io) };
         let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("the log opens");
-        let (disk, metrics) = open_disk(dir, &io);
+        let (tell, last_access) = watch::channel(None);
+        let queue = io.queue().with_faults(move |access| {
+            tell.send_replace(Some(access.kind));
+            std::future::ready(Ok(access.bytes))
+        });
+        let (disk, metrics) = open_disk(dir, queue);
         wal.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
         let found = Found::load(&disk, COPYSET, dir).expect("loads");
         disk.slabs.serve(true);
         until("free slots", async || disk.slabs.usage().free > 0).await;
         let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
         let machine = CopysetMachine::new(Arc::clone(&shared));
-        let mut replica =
-            Self { wal, shared, machine, logged: 0, applied: 0, kept: Vec::new(), job: None, _io: io };
+        let mut replica = Self {
+            wal,
+            shared,
+            machine,
+            logged: 0,
+            applied: 0,
+            kept: Vec::new(),
+            last_access,
+            job: None,
+            _io: io,
+        };
         let committed = replica.entries().into_iter().rfind(|entry| entry.header != STALE);
         replica.logged = committed.map_or(0, |entry| entry.index);
         replica.follow_checkpoint();

@@ -15,7 +15,7 @@ use spline_chunkserver::metrics::Metrics;
 use spline_chunkserver::state_machine::meta::Meta;
 use spline_chunkserver::store::slabs::{Claim, Limits};
 use spline_chunkserver::store::{Disk, Slabs, SlotIo};
-use spline_disk::{Engine, IoThread};
+use spline_disk::{DiskQueue, Engine, IoThread};
 use spline_raft::{Annex, Bulk, LogCommand, RaftConfig, RaftHost, WalConfig};
 use spline_types::{ChunkserverId, ClusterLevel, CopysetId, Level, ReplicaId};
 use spline_wire::Identity;
@@ -43,17 +43,13 @@ pub(crate) fn short_log(io: &IoThread) -> WalConfig {
 }
 
 /// Opens the slabs of a data directory. There is little room, so that a free slot is soon used again.
-pub(crate) fn open_disk(dir: &Path, io: &IoThread) -> (Arc<Disk>, Arc<Metrics>) {
+pub(crate) fn open_disk(dir: &Path, queue: DiskQueue) -> (Arc<Disk>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::register(&mut Registry::default()));
     let limits = Limits { spare_chunks: 1, capacity: 32 << 20, files: 8 };
     let slabs = Slabs::open(&dir.join("pool"), limits, ClusterLevel::default(), Claim::default);
     let damaged = metrics.checksum_errors.clone();
     (
-        Disk::new(
-            SlotIo::start(slabs.expect("the slabs open"), io.queue().clone(), 0),
-            damaged,
-            ClusterLevel::default(),
-        ),
+        Disk::new(SlotIo::start(slabs.expect("the slabs open"), queue, 0), damaged, ClusterLevel::default()),
         metrics,
     )
 }
@@ -99,7 +95,7 @@ impl Server {
         let io = io_thread();
         let config = RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
-        let (disk, metrics) = open_disk(dir, &io);
+        let (disk, metrics) = open_disk(dir, io.queue().clone());
         let annex = Arc::new(Watched { real: LargeWrites::new(&disk.io, &metrics), named: Mutex::default() });
         host.attach(annex.clone());
         let state = Arc::new(ServerState::new(host.clone(), Identity::default()));

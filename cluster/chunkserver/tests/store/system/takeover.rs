@@ -94,7 +94,7 @@ fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
     }
     takeover::clean_up(dir).expect("cleans up");
     let io = io_thread();
-    let (disk, _) = open_disk(dir, &io);
+    let (disk, _) = open_disk(dir, io.queue().clone());
     let mut parts = BTreeMap::new();
     for id in COPYSETS {
         let maps = Found::load(&disk, id, &dir.join(format!("copysets/{id}"))).expect("loads").meta.maps;
