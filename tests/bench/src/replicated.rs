@@ -22,6 +22,8 @@ const GROWN_LOG_BYTES: u64 = 1280 << 20;
 /// Length of a run in which system calls are counted.
 const COUNTING_SECONDS: u32 = 2;
 
+/// Fills a volume.
+const FILL: Workload = Workload { name: "fill", rw: "write", block_bytes: 4 << 20, depth: 4 };
 /// Many small writes.
 pub const SMALL_WRITES: Workload =
     Workload { name: "4K randwrite, depth 32", rw: "randwrite", block_bytes: 4096, depth: 32 };
@@ -80,7 +82,7 @@ enum Side {
         cluster: Box<Cluster>,
         export: Export,
     },
-    /// Our volume once more, as a guest's disk. fio has no driver for that.
+    /// Another volume of ours, as a guest's disk. fio has no driver for that.
     Guest(VhostExport),
 }
 
@@ -108,13 +110,12 @@ impl Side {
     }
 
     fn fill(&self, span: u64) -> anyhow::Result<()> {
-        let fill = Workload { name: "fill", rw: "write", block_bytes: 4 << 20, depth: 4 };
         match self {
-            Self::Peer(peer) => fio::fill_peer(&peer.arguments, &fill, span),
-            Self::Ceph { config, .. } => fio::fill_image(config, "bench", &fill, span),
+            Self::Peer(peer) => fio::fill_peer(&peer.arguments, &FILL, span),
+            Self::Ceph { config, .. } => fio::fill_image(config, "bench", &FILL, span),
             Self::Ours { export, .. } => {
                 grow_logs(export, span)?;
-                fio::fill(&export.uri(), &fill, span)
+                fio::fill(&export.uri(), &FILL, span)
             }
             Self::Guest(_) => Ok(()),
         }
@@ -147,6 +148,18 @@ fn start_ours(run: &Run) -> anyhow::Result<(Box<Cluster>, Export)> {
     Ok((Box::new(cluster), export))
 }
 
+/// Exports a second, filled volume as a guest's disk.
+fn start_guest(cluster: &Cluster, run: &Run) -> anyhow::Result<VhostExport> {
+    cluster.create_volume("guest", &run.span.to_string())?;
+    let export = cluster.export("guest", false)?;
+    fio::fill(&export.uri(), &FILL, run.span)?;
+    // A volume has one writer at a time.
+    drop(export);
+
+    let shown = Shown { read_only: false, queues: 1 };
+    VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "guest", shown)
+}
+
 /// Starts Ceph and our cluster. Each has a filled volume named `bench`.
 fn start(run: &Run) -> anyhow::Result<Vec<Side>> {
     let ceph = Ceph::start(REPLICAS)?;
@@ -174,13 +187,7 @@ pub fn section(wanted: &str, peers: &[FioPeer], run: &Run) -> anyhow::Result<Str
     sides.extend(start(run)?);
     let others = sides.len() - 1;
     if let Some(Side::Ours { cluster, .. }) = sides.last() {
-        let shown = Shown { read_only: false, queues: 1 };
-        sides.push(Side::Guest(VhostExport::start(
-            cluster.dir(),
-            &cluster.gateway_socket(),
-            "bench",
-            shown,
-        )?));
+        sides.push(Side::Guest(start_guest(cluster, run)?));
     }
 
     let ratios: String = sides[..others].iter().map(|side| format!(" / {} |", side.name())).collect();

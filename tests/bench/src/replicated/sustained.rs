@@ -2,9 +2,8 @@
 //!
 //! Called by `main`.
 
-use super::{Run, SMALL_WRITES, grow_logs, start_ours};
-use crate::fio::{self, Workload};
-use crate::{counters, report};
+use super::{FILL, Run, SMALL_WRITES, grow_logs, start_ours};
+use crate::{counters, fio, report};
 use spline_harness::tool::Tool;
 use std::time::Duration;
 
@@ -15,11 +14,7 @@ use std::time::Duration;
 pub fn section(run: &Run) -> anyhow::Result<String> {
     let (cluster, export) = start_ours(run)?;
     grow_logs(&export, run.span)?;
-    fio::fill(
-        &export.uri(),
-        &Workload { name: "fill", rw: "write", block_bytes: 4 << 20, depth: 4 },
-        run.span,
-    )?;
+    fio::fill(&export.uri(), &FILL, run.span)?;
     let pids: Vec<u32> = cluster.chunkservers.iter().filter_map(|process| process.id()).collect();
     let of_each = |field| {
         pids.iter()
