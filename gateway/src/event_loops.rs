@@ -6,12 +6,15 @@
 use std::io;
 use std::num::NonZero;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Most threads. Each has its own connection to every chunkserver.
 const THREADS_MAX: usize = 4;
+/// Shorter than the timeout of a request to a chunkserver.
+const TICK: Duration = Duration::from_secs(1);
 
 /// The threads. By default there are none, and links run on the runtime that starts them.
 #[derive(Default)]
@@ -32,7 +35,7 @@ impl EventLoops {
             let run = move || match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => {
                     drop(started.send(Ok(Arc::new(runtime.handle().clone()))));
-                    runtime.block_on(stop.cancelled());
+                    runtime.block_on(stop.run_until_cancelled(tick()));
                 }
                 Err(error) => drop(started.send(Err(error))),
             };
@@ -60,6 +63,14 @@ impl EventLoops {
             drop(counted);
         };
         tasks.spawn_on(link, thread);
+    }
+}
+
+/// Keeps a timer set. tokio interrupts its own poller whenever a new timer is the earliest, which would cost each lone request two system
+/// calls and a context switch.
+async fn tick() {
+    loop {
+        tokio::time::sleep(TICK).await;
     }
 }
 

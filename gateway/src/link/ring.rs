@@ -27,14 +27,14 @@ use crate::throttle::Held;
 pub(crate) use freezing::{Freeze, Frozen, FrozenRegion};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use requests::{NotDone, Ongoing, Requests};
+use requests::{Connection, NotDone, Ongoing, Requests};
 use spline_link::Message;
 use spline_link::ring::{GatewayRing, Piece};
 use spline_types::{BlockRequest, Fault};
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -52,7 +52,7 @@ type Answer = (u32, Result<u32, NotDone>);
 pub(super) struct RingLink {
     control: Control,
     /// The connection to nebd; empty before the link is served.
-    socket: Weak<OwnedFd>,
+    connection: Arc<Connection>,
     ring: GatewayRing,
     bell: Bell,
     regions: Arc<Regions>,
@@ -89,7 +89,7 @@ impl RingLink {
     ) -> io::Result<Self> {
         Ok(Self {
             control,
-            socket: Weak::new(),
+            connection: Arc::default(),
             ring,
             bell: Bell::new(bell)?,
             regions: Arc::default(),
@@ -115,7 +115,7 @@ impl RingLink {
         drain_limit: Duration,
     ) -> Parted {
         let volume = self.session.name.clone();
-        self.socket = Arc::downgrade(&socket);
+        self.connection = Arc::new(Connection::new(Arc::downgrade(&socket)));
         let ending = match predecessors_ended(&mut membership).await {
             Ok(()) => self.serve_until_ending(&mut membership).await,
             Err(ending) => ending,
@@ -276,9 +276,9 @@ impl RingLink {
             return self.running.push(Box::pin(std::future::ready((ticket, Err(fault.into())))));
         }
         let (session, buffers) = (Arc::clone(&self.session), self.buffers.clone());
-        let socket = Weak::clone(&self.socket);
+        let connection = Arc::clone(&self.connection);
         self.running.push(Box::pin(async move {
-            (ticket, requests::execute(&session, &buffers, &socket, request, data).await)
+            (ticket, requests::execute(&session, &buffers, &connection, request, data).await)
         }));
     }
 

@@ -13,8 +13,32 @@ use spline_link::extents;
 use spline_link::ring::RingAnswer;
 use spline_types::{BlockOp, BlockRequest, Completion, Fault, RequestId};
 use std::os::fd::OwnedFd;
-use std::sync::Weak;
-use std::time::Instant;
+use std::sync::{Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+/// How long a check of the connection holds. In that time nebd can not have had its answer from another gateway.
+const CHECK_HOLDS: Duration = Duration::from_micros(100);
+
+/// The connection to nebd. Reads that end together share one system call to check it.
+#[derive(Default)]
+pub(super) struct Connection {
+    socket: Weak<OwnedFd>,
+    open_at: Mutex<Option<Instant>>,
+}
+
+impl Connection {
+    pub(super) fn new(socket: Weak<OwnedFd>) -> Self {
+        Self { socket, open_at: Mutex::default() }
+    }
+
+    fn is_closed(&self, now: Instant) -> bool {
+        let mut open_at = self.open_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if open_at.is_none_or(|at| now >= at + CHECK_HOLDS) {
+            *open_at = (!hung_up(&self.socket)).then_some(now);
+        }
+        open_at.is_none()
+    }
+}
 
 /// A running request.
 pub(super) struct Ongoing {
@@ -84,7 +108,7 @@ impl Requests {
 
 /// Carries out a request with a copy of its data. Returns how many bytes of extents were written into its memory.
 ///
-/// Read data is not copied to nebd after it has closed `socket`. If this process was suspended in the meantime, another gateway may have
+/// Read data is not copied to nebd after it has closed `connection`. If this process was suspended in the meantime, another gateway may have
 /// answered the request, and the guest may have reused the memory.
 ///
 /// # Errors
@@ -92,7 +116,7 @@ impl Requests {
 pub(super) async fn execute(
     session: &Session,
     buffers: &BufferPool,
-    socket: &Weak<OwnedFd>,
+    connection: &Connection,
     request: BlockRequest,
     data: SharedData,
 ) -> Result<u32, NotDone> {
@@ -109,7 +133,7 @@ pub(super) async fn execute(
         EngineAnswer::Data(parts) => {
             let mut at = 0;
             for part in parts {
-                bring(session, &data, socket, at, &part)?;
+                bring(session, &data, connection, at, &part)?;
                 at += part.len();
             }
             Ok(0)
@@ -117,7 +141,7 @@ pub(super) async fn execute(
         EngineAnswer::Extents(list) => {
             let fit = data.len() / extents::EXTENT_BYTES;
             let bytes = extents::encode(&list[..list.len().min(fit)]);
-            bring(session, &data, socket, 0, &bytes)?;
+            bring(session, &data, connection, 0, &bytes)?;
             // At most `EXTENTS_MAX` extents of twelve bytes.
             Ok(bytes.len() as u32)
         }
@@ -128,11 +152,11 @@ pub(super) async fn execute(
 fn bring(
     session: &Session,
     data: &SharedData,
-    socket: &Weak<OwnedFd>,
+    connection: &Connection,
     at: usize,
     part: &[u8],
 ) -> Result<(), NotDone> {
-    match hung_up(socket) {
+    match connection.is_closed(Instant::now()) {
         true => Err(NotDone::Left),
         false => data.copy_in(at, part).map_err(|_| vanished(&session.name).into()),
     }
