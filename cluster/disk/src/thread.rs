@@ -11,6 +11,8 @@ use tokio::sync::oneshot;
 
 /// Threads for what the queue does not do, such as opening and renaming files.
 const BLOCKING_THREADS: usize = 2;
+/// Most tasks that run before the thread polls its sockets again. A round of writes takes more than the default of tokio.
+const TASKS_PER_POLL: u32 = 256;
 
 /// What carries out the requests of a [`DiskQueue`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +40,7 @@ impl IoThread {
         let after_poll = Arc::clone(&wakeup);
         let runtime = Builder::new_current_thread()
             .enable_all()
+            .event_interval(TASKS_PER_POLL)
             .thread_name("files")
             .max_blocking_threads(BLOCKING_THREADS)
             .on_thread_unpark(move || after_poll.after_poll())

@@ -13,8 +13,8 @@ use std::iter::Peekable;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 
 use crate::bundle;
 use crate::metrics::Metrics;
@@ -25,15 +25,14 @@ use crate::types::{Proposed, Proposer};
 /// Proposals of one group that can wait for a round; further callers wait for a free place. A copyset accepts
 /// as many requests.
 const QUEUE: usize = 2048;
-/// A round that has gathered this many bytes starts at once. Waiting longer would save nothing and delay large
-/// writes.
-const ROUND_BYTES: usize = 64 << 10;
-/// Longest wait for the previous round, which takes about this long in a healthy group. The timer is exact to a
-/// millisecond.
-const ROUND_WAIT: Duration = Duration::from_millis(1);
-/// How often the runtime's other tasks get a turn before a round of several proposals starts. Measured: 3 turns
-/// give a tenth more small writes at depth 32, 10 and more give none.
-const LAST_CALLS: usize = 3;
+/// A proposal of more bytes, or a round that has gathered four times as many, starts at once. Waiting would save
+/// nothing and delay large writes.
+const SMALL_BYTES: usize = 64 << 10;
+/// Longest wait for the previous round. That takes less in a healthy group, unless its disks rotate.
+const ROUND_WAIT: Duration = Duration::from_millis(4);
+/// After a round that took this long, the next one waits for the callers that it has answered. Faster rounds
+/// would lose by that, because the timer is exact to a millisecond.
+const SLOW_ROUND: Duration = Duration::from_millis(1);
 
 /// A command, and the sender for its outcome.
 pub(crate) struct Proposal {
@@ -53,6 +52,10 @@ pub(crate) struct Flight {
 struct Aboard {
     number: u64,
     proposals: usize,
+    /// When the first of them began.
+    since: Option<Instant>,
+    /// Until when the next round may wait for more proposals: half as long as the one before took.
+    fill_until: Option<Instant>,
 }
 
 /// One proposal's part in a round. It is dropped when the outcome is known.
@@ -65,6 +68,7 @@ impl Seat {
     fn take(flight: &Arc<Flight>) -> Seat {
         let mut aboard = flight.aboard();
         aboard.proposals += 1;
+        aboard.since.get_or_insert_with(Instant::now);
         Seat { flight: flight.clone(), number: aboard.number }
     }
 }
@@ -77,6 +81,8 @@ impl Drop for Seat {
         }
         aboard.proposals -= 1;
         if aboard.proposals == 0 {
+            let took = aboard.since.take().map(|since| since.elapsed()).filter(|took| *took >= SLOW_ROUND);
+            aboard.fill_until = took.map(|took| Instant::now() + took.min(ROUND_WAIT) / 2);
             self.flight.landed.notify_waiters();
         }
     }
@@ -94,11 +100,11 @@ impl Flight {
         let mut landed = std::pin::pin!(self.landed.notified());
         // Enabled before the check below, so that no notification is missed.
         landed.as_mut().enable();
-        let Aboard { number, proposals } = *self.aboard();
+        let Aboard { number, proposals, .. } = *self.aboard();
         if proposals > 0 && tokio::time::timeout(ROUND_WAIT, landed).await.is_err() {
             let mut aboard = self.aboard();
             if aboard.number == number {
-                *aboard = Aboard { number: number + 1, proposals: 0 };
+                *aboard = Aboard { number: number + 1, ..Aboard::default() };
                 self.landed.notify_waiters();
             }
         }
@@ -123,13 +129,15 @@ async fn run(
     metrics: Arc<Metrics>,
     mut queue: mpsc::Receiver<Proposal>,
 ) {
-    let mut round = Vec::new();
+    let (mut round, mut answered) = (Vec::new(), 0);
     while gather(&mut round, &mut queue, &flight).await {
+        fill(&mut round, &mut queue, &flight, answered).await;
+        answered = round.len();
         metrics.round_proposals.observe(round.len() as f64);
         let mut proposals = round.drain(..).peekable();
         while let Some(first) = proposals.next() {
             let mut proposal = bundled(first, &mut proposals);
-            if proposal.command.is_bundle || proposal.command.bytes() <= ROUND_BYTES {
+            if proposal.command.is_bundle || proposal.command.bytes() <= SMALL_BYTES {
                 proposal.proposer.seat = Some(Seat::take(&flight));
             }
             // The proposal enters openraft here. A replica that has stopped drops the proposer, and the callers
@@ -175,33 +183,39 @@ async fn gather(round: &mut Vec<Proposal>, queue: &mut mpsc::Receiver<Proposal>,
             () = &mut landed => break,
         }
     }
-    if round.len() > 1 {
-        last_calls(round, queue).await;
-    }
     true
 }
 
-/// Adds proposals from callers that the previous round has just answered: they arrive while the runtime runs
-/// other tasks.
-async fn last_calls(round: &mut Vec<Proposal>, queue: &mut mpsc::Receiver<Proposal>) {
-    for _ in 0..LAST_CALLS {
-        tokio::task::yield_now().await;
-        if has_room(round) {
-            // Takes only what is queued now. `gather` notices if the queue is closed.
-            let _ = queue.recv_many(round, QUEUE).now_or_never();
-        }
-    }
+/// Waits for three quarters of the callers: those of this round, and those that the one before has `answered`.
+/// Otherwise they would take turns in two small rounds. A lone proposal never waits.
+async fn fill(
+    round: &mut Vec<Proposal>,
+    queue: &mut mpsc::Receiver<Proposal>,
+    flight: &Flight,
+    answered: usize,
+) {
+    let wanted = (round.len() + answered) * 3 / 4;
+    let Some(until) = flight.aboard().fill_until.filter(|until| round.len() > 1 && Instant::now() < *until)
+    else {
+        return;
+    };
+
+    let filling =
+        async { while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0 {} };
+    let _ = tokio::time::timeout_at(until, filling).await;
 }
 
 fn has_room(round: &[Proposal]) -> bool {
-    let bytes: usize = round.iter().map(|proposal| proposal.command.bytes()).sum();
-    round.len() < QUEUE && bytes < ROUND_BYTES
+    let sizes = || round.iter().map(|proposal| proposal.command.bytes());
+    round.len() < QUEUE
+        && sizes().all(|bytes| bytes < SMALL_BYTES)
+        && sizes().sum::<usize>() < 4 * SMALL_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use tokio::time::Instant;
+    use futures_util::FutureExt;
 
     use super::*;
     use crate::command::LogCommand;
@@ -239,6 +253,25 @@ mod tests {
         assert_eq!((next.len(), begun.elapsed()), (3, Duration::ZERO));
         drop(sender);
         assert!(!gather(&mut next, &mut queue, &flight).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_after_a_slow_round_the_next_one_waits_for_its_callers() {
+        let (sender, mut queue) = mpsc::channel(QUEUE);
+        let flight = Arc::<Flight>::default();
+        // How long the round before took, what has gathered and what is on its way; then the size of the round and its wait.
+        let cases = [(0, 2, 9, 2, 0), (2, 1, 9, 1, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 1), (100, 2, 0, 2, 2)];
+        for (took, gathered, coming, size, waited) in cases {
+            let seat = Seat::take(&flight);
+            tokio::time::advance(Duration::from_millis(took)).await;
+            drop(seat);
+            (0..coming).for_each(|_| sender.try_send(proposal(4096)).expect("there is room"));
+
+            let (mut round, begun) = (Vec::from_iter((0..gathered).map(|_| proposal(4096))), Instant::now());
+            fill(&mut round, &mut queue, &flight, 10).await;
+            assert_eq!((round.len(), begun.elapsed()), (size, Duration::from_millis(waited)));
+            while queue.try_recv().is_ok() {}
+        }
     }
 
     #[test]
