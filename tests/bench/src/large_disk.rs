@@ -1,16 +1,22 @@
-//! A chunkserver with 1 TiB of chunks: how long it takes to start, its memory, and what a checkpoint costs. Needs root.
+//! A chunkserver with 1 TiB of chunks: how long it takes to start, its memory at rest and under load, and what a checkpoint costs. Needs root.
 //!
 //! Writing so much would take hours. So the chunks are only entered into the checkpoints of a stopped chunkserver, and their slabs are
-//! sparse files. They can not be read. The chunkserver is the only one of its cluster, so that nothing copies them, and it has a small file
+//! sparse files. One block of each page of checksums can be read. The chunkserver is the only one of its cluster, so that nothing copies them, and it has a small file
 //! system of its own, so that it can not fill the machine's.
+
+mod load;
 
 use crate::report::median;
 use crate::rest::of_line;
 use anyhow::{Context, ensure};
+use load::Sample;
+use rand::seq::SliceRandom;
 use spline_chunkserver::state_machine::meta::Meta;
-use spline_chunkserver::store::map::{Map, PARTS, Slot};
+use spline_chunkserver::store::checksum::{self, ZERO_BLOCK};
+use spline_chunkserver::store::map::{Map, PART_BLOCKS, PARTS, Slot};
 use spline_chunkserver::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use spline_chunkserver::store::slabs::SPARSE_MARK;
+use spline_chunkserver::store::slot_io::Page;
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::{self, Connection};
 use spline_harness::small_disk::SmallDisk;
@@ -18,6 +24,7 @@ use spline_harness::{Export, Process, binaries, metrics, ports, tool, wait_until
 use spline_types::{ChunkId, ChunkIndex, CopysetId, Level, VolumeId};
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -25,8 +32,12 @@ use std::time::Instant;
 use tempfile::TempDir;
 
 const COPYSETS: u32 = 100;
-/// Size of the file system: room for the log, the checkpoints, and the few real writes.
-const DISK_BYTES: u64 = 2 << 30;
+/// Size of the file system: room for the log, the checkpoints, the checksums and the real writes.
+const DISK_BYTES: u64 = 8 << 30;
+/// A quarter of what the checksums of 1 TiB need, so that the load fills it.
+const CACHE_MIB: u32 = 256;
+/// The size of the checksum log on a disk of 1 TiB.
+const CHECKSUM_LOG_BYTES: u64 = 32 << 20;
 /// Slots of a slab: 1 GiB, as on a large disk.
 const SLAB_SLOTS: u32 = 16_384;
 /// The first slot of the sparse slabs, after all that the chunkserver has made itself.
@@ -57,27 +68,43 @@ impl Layout {
         Slot(first_of(place / SLAB_SLOTS) + place % SLAB_SLOTS)
     }
 
-    /// Adds the chunks of `volume` to a data directory.
-    fn lay_out(&self, data: &Path, volume: VolumeId) -> anyhow::Result<()> {
+    /// Adds the chunks of `volume` to a data directory. Returns the blocks that can be read.
+    fn lay_out(&self, data: &Path, volume: VolumeId) -> anyhow::Result<Vec<Sample>> {
         let pool = data.join("pool");
         File::create(pool.join(SPARSE_MARK))?;
+        File::create(pool.join("checksums"))?.set_len(CHECKSUM_LOG_BYTES)?;
+        let mut slabs = Vec::new();
         for first in (0..self.slabs).map(first_of) {
-            let file = File::create_new(pool.join(Kind::Made.name(first)))?;
+            let path = pool.join(Kind::Made.name(first));
+            let file = File::create_new(&path)?;
             file.set_len(Slab::bytes(SLAB_SLOTS))?;
             Slab::format(&file, first, SLAB_SLOTS, Level::newest())?;
+            slabs.push(Slab::open(&path, Kind::Made, first)?);
+            slabs[slabs.len() - 1].close();
         }
+
+        let mut samples = Vec::new();
         for number in 0..COPYSETS {
             let copyset = CopysetId::new(number + 1);
             let dir = data.join("copysets").join(copyset.get().to_string());
             let mut meta = Meta::load(&dir, copyset)?;
             for index in (number..self.slabs * SLAB_SLOTS / STEP).step_by(COPYSETS as usize) {
-                let mut map = Map::default();
+                let (chunk, mut map) = (ChunkId { volume, index: ChunkIndex::new(index) }, Map::default());
                 (0..PARTS).for_each(|part| map.put(part, self.slot(index * STEP + part as u32), u16::MAX));
-                meta.maps.insert(ChunkId { volume, index: ChunkIndex::new(index) }.into(), Arc::new(map));
+
+                for (part, slot) in map.slots().filter(|(_, slot)| Page::of(*slot).first_slot() == *slot) {
+                    let slab = &slabs[slabs.partition_point(|slab| slab.first <= slot.0) - 1];
+                    let sum = checksum::of_block(chunk, part as u32 * PART_BLOCKS, &ZERO_BLOCK);
+                    let file = File::options().write(true).open(slab.path())?;
+                    file.write_all_at(&sum.to_le_bytes(), slab.sums_at(slot))?;
+                    samples.push(Sample { copyset, chunk, offset: part as u32 * SLOT_BYTES as u32 });
+                }
+                meta.maps.insert(chunk.into(), Arc::new(map));
             }
             meta.save(&dir, copyset, Level::newest())?;
         }
-        Ok(())
+        samples.shuffle(&mut rand::rng());
+        Ok(samples)
     }
 }
 
@@ -92,6 +119,7 @@ struct Lab {
     chunkserver: Process,
     _others: [Process; 2],
     mds: SocketAddr,
+    listen: SocketAddr,
     metrics: SocketAddr,
     dir: TempDir,
     disk: SmallDisk,
@@ -119,11 +147,12 @@ impl Lab {
             "link_socket = {link:?}\nadmin_listen = \"{admin}\"\nadmin_socket = \"\"\nmds = [\"{mds}\"]\n"
         );
         let of_chunkserver = format!(
-            "data_dir = {data:?}\nlisten = \"{listen}\"\nmds = [\"{mds}\"]\nmetrics_listen = \"{metrics}\"\nscrub_rate = \"0\"\n"
+            "data_dir = {data:?}\nlisten = \"{listen}\"\nmds = [\"{mds}\"]\nmetrics_listen = \"{metrics}\"\nscrub_rate = \"0\"\n\
+             cache = \"{CACHE_MIB}M\"\n"
         );
         let _others = [start("spline-mds", of_mds)?, start("spline-gateway", of_gateway)?];
         let chunkserver = start("spline-chunkserver", of_chunkserver)?;
-        let lab = Self { chunkserver, _others, mds, metrics, dir, disk };
+        let lab = Self { chunkserver, _others, mds, listen, metrics, dir, disk };
         lab.wait_until_it_leads()?;
         Ok(lab)
     }
@@ -181,7 +210,7 @@ fn row(layout: &Layout, rounds: u32) -> anyhow::Result<String> {
     let resting = lab.create_volume("resting", "1T")?;
     lab.create_volume(BUSY, "1G")?;
     lab.chunkserver.terminate(START_LIMIT)?;
-    layout.lay_out(&lab.disk.path().join("data"), resting)?;
+    let samples = layout.lay_out(&lab.disk.path().join("data"), resting)?;
     let starts = (0..rounds).map(|_| lab.cold_start()).collect::<anyhow::Result<Vec<_>>>()?;
     let export = Export::start(lab.dir.path(), &lab.dir.path().join("link"), BUSY, false)?;
     let mut client = Connection::open(&export.socket, BUSY, START_LIMIT)?;
@@ -189,14 +218,19 @@ fn row(layout: &Layout, rounds: u32) -> anyhow::Result<String> {
         (0..rounds).map(|_| lab.checkpoint(&mut client)).collect::<anyhow::Result<_>>()?;
     let chunks = lab.metric("chunk_files")?;
     ensure!(chunks >= f64::from(layout.slabs * SLAB_SLOTS / STEP), "some data is gone: chunks={chunks}");
+
+    let resting_mib = lab.told("status", "VmRSS:")? / 1024.0;
+    let pages_before = lab.metric("checksum_page_writes_total")?;
+    load::run(lab.listen, &samples)?;
     Ok(format!(
-        "| {} | {:.2} | {:.0} | {:.0} | {:.1} | {:.0} |\n",
+        "| {} | {:.2} | {resting_mib:.0} | {:.0} | {:.1} | {:.0} | {} | {:.0} |\n",
         layout.name,
         median(&starts),
-        lab.told("status", "VmRSS:")? / 1024.0,
         lab.told("status", "VmHWM:")? / 1024.0,
         median(&seconds) * 1e3,
-        median(&bytes) / 1024.0
+        median(&bytes) / 1024.0,
+        samples.len(),
+        lab.metric("checksum_page_writes_total")? - pages_before,
     ))
 }
 
@@ -208,8 +242,9 @@ pub fn table(rounds: u32) -> anyhow::Result<String> {
     let mut text = format!(
         "\n## A large disk\n\nOne chunkserver with {COPYSETS} copysets, on a loop device with sparse slabs. A start lasts until it leads all of \
          them, with none of its\nfiles in memory. The checkpoint is that of one copyset, after 16 writes of 4 KiB and one of 1 MiB; its \
-         bytes are without theirs.\n\n| data at rest | start, s | resident, MiB | at most | checkpoint, ms | its bytes, KiB |\n\
-         |---|---:|---:|---:|---:|---:|\n"
+         bytes are without theirs.\nThe load reads and writes one block of each page of checksums, with `cache = \"{CACHE_MIB}M\"`.\n\n\
+         | data at rest | start, s | resident, MiB | at most, with load | checkpoint, ms | its bytes, KiB | writes | pages written |\n\
+         |---|---:|---:|---:|---:|---:|---:|---:|\n"
     );
     for layout in &LAYOUTS {
         text += &row(layout, rounds).context(layout.name)?;
