@@ -376,7 +376,9 @@ fn open_disk(
     let slabs = slabs.with_context(|| format!("could not open the slabs: path={}", dir.display()))?;
 
     let cache = config.cache(store::slabs::disk_bytes(&dir)?, memory::Memory::of_this_process())?;
-    Ok(Disk::new(SlotIo::start(slabs, queue.clone(), cache), metrics.checksum_errors.clone(), level))
+    let io = SlotIo::start(slabs, queue.clone(), cache);
+    let io = io.with_context(|| format!("could not open the checksum log: path={}", dir.display()))?;
+    Ok(Disk::new(io, metrics.checksum_errors.clone(), level))
 }
 
 /// Brings a directory of an older version to this one.

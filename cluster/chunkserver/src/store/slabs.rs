@@ -30,7 +30,7 @@ use prometheus_client::metrics::counter::Counter;
 use rustix::fs::statvfs;
 use space::Space;
 use spline_process::shortage::Shortage;
-use spline_types::ClusterLevel;
+use spline_types::{ClusterLevel, Level};
 use std::collections::VecDeque;
 use std::fs;
 use std::io;
@@ -245,6 +245,24 @@ impl Slabs {
             std::thread::Builder::new().name("slabs".into()).spawn(move || making::keep_spare(&weak))?;
         *slabs.thread.lock().expect("no panic under the lock") = Some(thread);
         Ok(slabs)
+    }
+
+    /// The directory of the slabs.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The cluster's level.
+    pub fn level(&self) -> Level {
+        self.level.get()
+    }
+
+    /// Returns how many bytes all slabs could have on an empty disk.
+    ///
+    /// # Errors
+    /// If the file system does not tell its size.
+    pub fn most_bytes(&self) -> io::Result<u64> {
+        Ok(disk_bytes(&self.dir)?.min(self.limit.saturating_mul(SLOT_BYTES)))
     }
 
     /// Names the slots of `map`, which a durable file has. Parts whose slab is missing are marked as lost. Must be called

@@ -3,12 +3,14 @@
 //! Called by [`super::chunk`] and for large writes. Must not know: chunks, maps, what a mismatch means.
 //!
 //! A change works on memory alone: blocks go to the [`write_buffer`], checksums to the [`checksum_cache`], and the [`flusher`] writes both
-//! later. If a change needs something that is not in memory, it changes nothing and names the [`Miss`]. [`SlotIo::retry`] fetches that, into
+//! later, checksums first to the [`checksum_log`]. If a change needs something that is not in memory, it changes nothing and names the [`Miss`]. [`SlotIo::retry`] fetches that, into
 //! the [`block_cache`] if it is a block, and calls it again. So no lock is held while the disk works. Invariants: `bounded`.
 
 mod address;
 mod block_cache;
 mod checksum_cache;
+mod checksum_changes;
+mod checksum_log;
 mod flusher;
 mod metrics;
 mod write_buffer;
@@ -20,10 +22,12 @@ use super::map::Slot;
 use super::slab::Slab;
 use super::waits::Waits;
 use super::{Slabs, StoreError};
+use address::PAGE_SUMS;
 use block_cache::{BLOCK_COST, BlockCache};
 use bytes::Bytes;
 use checksum_cache::{ChecksumCache, PAGE_COST};
-use flusher::{Barrier, ROUND_BLOCKS, ROUND_PAGES};
+use checksum_log::ChecksumLog;
+use flusher::{Barrier, Flusher, ROUND_BLOCKS, ROUND_CHECKSUMS, ROUND_PAGES};
 use futures_util::future::{join, join_all, try_join_all};
 use rustix::io::Errno;
 use spline_disk::{AlignedBuffer, DiskQueue};
@@ -37,6 +41,10 @@ use write_buffer::WriteBuffer;
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 /// Changes wait while the write buffer has so many blocks: 16 MiB. It takes the flusher a fraction of a second.
 const BUFFER_BLOCKS: usize = 4096;
+/// From so much memory of changed checksums on, their pages are written early. Changes wait at twice as much.
+const CHANGED_BYTES: usize = 48 << 20;
+/// Changes wait while so many checksums wait for the checksum log: 16 MiB.
+const UNLOGGED_MAX: usize = 1 << 20;
 /// The least memory for the caches. With less, what one change needs could evict what another has just fetched.
 pub const CACHE_BYTES_MIN: u64 = 32 << 20;
 /// The part of it that checksums leave to blocks.
@@ -89,6 +97,10 @@ pub struct SlotIo {
 struct Memory {
     buffer: WriteBuffer,
     sums: ChecksumCache,
+    /// The checksums that were set since the last append to the checksum log, in order. `None` while there is no such log.
+    unlogged: Option<Vec<(Address, u32)>>,
+    /// [`CHANGED_BYTES`], unless a test wants less.
+    changed_bytes: usize,
     blocks: BlockCache,
     barriers: Vec<Barrier>,
 }
@@ -97,7 +109,30 @@ impl Memory {
     fn is_due(&self) -> bool {
         self.buffer.gathered() >= ROUND_BLOCKS
             || !self.barriers.is_empty()
-            || self.sums.surplus().next().is_some()
+            || self.unlogged() >= ROUND_CHECKSUMS
+            || self.has_surplus()
+    }
+
+    fn has_room(&self) -> bool {
+        self.buffer.len() < BUFFER_BLOCKS
+            && self.unlogged() < UNLOGGED_MAX
+            && self.sums.changes().bytes() <= 2 * self.changed_bytes
+    }
+
+    /// Whether pages should be written only to free memory.
+    fn has_surplus(&self) -> bool {
+        self.sums.changes().bytes() > self.changed_bytes
+    }
+
+    fn unlogged(&self) -> usize {
+        self.unlogged.as_ref().map_or(0, Vec::len)
+    }
+
+    fn set_sums(&mut self, first: Address, sums: &[u32]) {
+        for (at, sum) in first.run(sums.len()).zip(sums) {
+            self.sums.set(at, *sum);
+            self.unlogged.iter_mut().for_each(|unlogged| unlogged.push((at, *sum)));
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -111,11 +146,20 @@ impl Memory {
 
 impl SlotIo {
     /// Starts the flusher on the thread of `queue`. It runs as long as that does. Checksums and cached blocks get `cache_bytes` of memory.
-    pub fn start(slabs: Arc<Slabs>, queue: DiskQueue, cache_bytes: u64) -> Arc<Self> {
+    /// Blocks while it reads the checksum log.
+    ///
+    /// # Errors
+    /// If that log can not be opened, or is of a newer build.
+    pub fn start(slabs: Arc<Slabs>, queue: DiskQueue, cache_bytes: u64) -> io::Result<Arc<Self>> {
         let cache_bytes = usize::try_from(cache_bytes.max(CACHE_BYTES_MIN)).unwrap_or(usize::MAX);
+        let mut sums = ChecksumCache::new((cache_bytes - BLOCK_BYTES_MIN) / PAGE_COST);
+        let log = ChecksumLog::open(slabs.dir(), |at, sum| sums.set(at, sum))?;
+
         let memory = Memory {
             buffer: WriteBuffer::default(),
-            sums: ChecksumCache::new((cache_bytes - BLOCK_BYTES_MIN) / PAGE_COST),
+            sums,
+            unlogged: log.is_some().then(Vec::new),
+            changed_bytes: CHANGED_BYTES,
             blocks: BlockCache::default(),
             barriers: Vec::new(),
         };
@@ -130,8 +174,8 @@ impl SlotIo {
             progress: Notify::new(),
             waits: Waits::default(),
         });
-        io.queue.runtime().spawn(flusher::run(Arc::clone(&io)));
-        io
+        io.queue.runtime().spawn(Flusher::new(Arc::clone(&io), log).run());
+        Ok(io)
     }
 
     /// Calls `work` until it has missed nothing.
@@ -188,12 +232,12 @@ impl SlotIo {
 
     /// Whether a page of checksums is in memory.
     pub fn has(&self, page: Page) -> bool {
-        self.memory().sums.is_complete(page)
+        self.memory().sums.complete(page).is_some()
     }
 
-    /// Removes a page from memory, if the disk has it.
+    /// Removes a page from memory.
     pub fn evict(&self, page: Page) {
-        self.memory().sums.remove_if_clean(page);
+        self.memory().sums.remove(page);
     }
 
     /// Returns the checksums of a run from memory.
@@ -247,7 +291,7 @@ impl SlotIo {
             memory.buffer.put(first + number, data.slice(number * BLOCK..(number + 1) * BLOCK));
         }
         memory.blocks.forget(first, sums.len());
-        memory.sums.set(first, sums);
+        memory.set_sums(first, sums);
 
         if was_idle || memory.is_due() {
             self.work.notify_one();
@@ -257,7 +301,7 @@ impl SlotIo {
     /// Sets the checksums of a run.
     pub fn set_sums(&self, first: Address, sums: &[u32]) {
         let mut memory = self.memory();
-        memory.sums.set(first, sums);
+        memory.set_sums(first, sums);
         if memory.is_due() {
             self.work.notify_one();
         }
@@ -272,10 +316,7 @@ impl SlotIo {
             self.flush().await?;
         }
 
-        let has_room = || {
-            let memory = self.memory();
-            memory.buffer.len() < BUFFER_BLOCKS && !memory.sums.is_full()
-        };
+        let has_room = || self.memory().has_room();
         if has_room() {
             return Ok(());
         }
@@ -283,19 +324,17 @@ impl SlotIo {
         self.until(has_room).await
     }
 
-    /// Makes everything durable that was put so far into the slots of these pages, and the pages.
+    /// Makes everything durable that was put so far into the slots of these pages, and their checksums.
     ///
     /// # Errors
     /// `Short` if the flusher lacks something; it may then be called again. `Io` if the disk has failed.
     pub async fn persist(&self, pages: &BTreeSet<Page>) -> Result<(), StoreError> {
-        let slabs = pages.iter().filter_map(|page| Some(Slot(self.slabs.find(page.first_slot())?.first)));
-        let mut slabs = Vec::from_iter(slabs);
-        slabs.dedup();
-
-        for pages in Vec::from_iter(pages.iter().copied()).chunks(ROUND_PAGES) {
+        // One append to the checksum log serves all pages.
+        let at_once = if self.memory().unlogged.is_some() { usize::MAX } else { ROUND_PAGES };
+        for pages in Vec::from_iter(pages.iter().copied()).chunks(at_once) {
             self.barrier(pages.to_vec(), Vec::new()).await?;
         }
-        for slabs in slabs.chunks(ROUND_SLABS) {
+        for slabs in self.slabs_of(pages).chunks(ROUND_SLABS) {
             self.barrier(Vec::new(), slabs.to_vec()).await?;
         }
         Ok(())
@@ -334,6 +373,14 @@ impl SlotIo {
     /// The number of chunks for which the checksums in memory would be enough.
     pub fn cached_chunks(&self) -> usize {
         self.memory().sums.len().div_ceil(4)
+    }
+
+    /// Returns a slot of each slab that has one of these sorted pages.
+    fn slabs_of<'a>(&self, pages: impl IntoIterator<Item = &'a Page>) -> Vec<Slot> {
+        let slab_of = |page: &Page| Some(Slot(self.slabs.find(page.first_slot())?.first));
+        let mut slabs = Vec::from_iter(pages.into_iter().filter_map(slab_of));
+        slabs.dedup();
+        slabs
     }
 
     async fn barrier(&self, pages: Vec<Page>, slabs: Vec<Slot>) -> Result<(), StoreError> {
@@ -397,23 +444,25 @@ impl SlotIo {
     /// While the disk can not read a page, the blocks count as damaged whose checksums are not in memory.
     async fn load_page(&self, page: Page) -> Result<(), StoreError> {
         let Some(ticket) = self.memory().sums.begin_load(page) else { return Ok(()) };
-        self.metrics.page_reads.inc();
+        let stored = self.read_page(page).await?;
 
-        let mut stored = None;
-        if let Some(slab) = self.slabs.find(page.first_slot()) {
-            stored = self.read_file(&slab, slab.sums_at(page.first_slot()), BLOCK).await?;
-            if stored.is_none() {
-                tracing::error!(path = %slab.path().display(), ?page, "the disk can not read checksums");
-            }
-        }
-
-        let sums = stored
-            .as_ref()
-            .map(|data| data.as_ref().as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)));
         let mut memory = self.memory();
-        memory.sums.end_load(page, ticket, sums);
+        memory.sums.end_load(page, ticket, stored.as_deref());
         self.measure(&memory);
         Ok(())
+    }
+
+    /// Returns a page as its table has it. `None` if the disk can not read it, or its slab is deleted.
+    async fn read_page(&self, page: Page) -> Result<Option<Box<[u32; PAGE_SUMS]>>, StoreError> {
+        let Some(slab) = self.slabs.find(page.first_slot()) else { return Ok(None) };
+        self.metrics.page_reads.inc();
+        let Some(data) = self.read_file(&slab, slab.sums_at(page.first_slot()), BLOCK).await? else {
+            tracing::error!(path = %slab.path().display(), ?page, "the disk can not read checksums");
+            return Ok(None);
+        };
+
+        let sums = data.as_ref().as_chunks().0;
+        Ok(Some(Box::new(std::array::from_fn(|number| u32::from_le_bytes(sums[number])))))
     }
 
     /// `None` also if the slot was given up meanwhile, and its slab deleted.
@@ -464,6 +513,7 @@ impl SlotIo {
 
     fn measure(&self, memory: &Memory) {
         self.metrics.buffered_bytes.set((memory.buffer.len() * BLOCK) as i64);
+        self.metrics.changed_bytes.set(memory.sums.changes().bytes() as i64);
         self.metrics
             .cached_bytes
             .set((memory.sums.len() * PAGE_COST + memory.blocks.len() * BLOCK_COST) as i64);

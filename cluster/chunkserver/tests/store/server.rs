@@ -46,12 +46,15 @@ pub(crate) fn short_log(io: &IoThread) -> WalConfig {
 pub(crate) fn open_disk(dir: &Path, queue: DiskQueue) -> (Arc<Disk>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::register(&mut Registry::default()));
     let limits = Limits { spare_chunks: 1, capacity: 32 << 20, files: 8 };
-    let slabs = Slabs::open(&dir.join("pool"), limits, ClusterLevel::default(), Claim::default);
-    let damaged = metrics.checksum_errors.clone();
-    (
-        Disk::new(SlotIo::start(slabs.expect("the slabs open"), queue, 0), damaged, ClusterLevel::default()),
-        metrics,
-    )
+    let slabs = Slabs::open(&dir.join("pool"), limits, ClusterLevel::new(slab_level()), Claim::default);
+    let io = SlotIo::start(slabs.expect("the slabs open"), queue, 0).expect("the checksum log opens");
+    (Disk::new(io, metrics.checksum_errors.clone(), ClusterLevel::default()), metrics)
+}
+
+/// `SPLINE_LEVEL=3` makes all tests do without the checksum log.
+fn slab_level() -> Level {
+    let level = |text: String| Level::new(text.parse().expect("SPLINE_LEVEL is a number"));
+    std::env::var("SPLINE_LEVEL").map_or(Level::newest(), level)
 }
 
 /// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can not change.

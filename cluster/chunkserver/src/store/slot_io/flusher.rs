@@ -1,30 +1,39 @@
-//! The task that writes the write buffer to the slots, and checksums to their pages. Nothing else writes either.
+//! The task that writes the write buffer to the slots, and checksums to their log and their pages. Nothing else writes either.
 //!
 //! It works in rounds. A round takes all that has gathered since the one before, so the flusher keeps the pace of the incoming writes, and
 //! a checkpoint finds little left to do. If the disk is full, it waits and tries again. Any other failure stops the server: the blocks
 //! were acknowledged, and only the log still has them.
 
+use super::address::PAGE_SUMS;
+use super::checksum_log::{ChecksumLog, RECORD_ENTRIES};
 use super::write_buffer::Round;
 use super::{Address, BLOCK, Page, SlotIo};
+use crate::blocking::blocking;
 use crate::store::StoreError;
+use crate::store::checksum::DAMAGED;
 use crate::store::map::Slot;
 use crate::store::waits::Waiting;
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::future::{BoxFuture, try_join_all};
 use spline_disk::AlignedBuffer;
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// A round begins when so many blocks have gathered, so that most syncs of the log meet no other write,
 pub(super) const ROUND_BLOCKS: usize = 512;
-/// or when one has waited this long.
+/// or so many checksums of large writes,
+pub(super) const ROUND_CHECKSUMS: usize = 16_384;
+/// or when a block has waited this long.
 const ROUND_WAIT: Duration = Duration::from_millis(100);
-/// Requests at once. Few, because the log's sync waits for them. A round that is larger than usual shows that the flusher lags, and gets
-/// more. Half of the queue is left to reads.
-const DEPTH: RangeInclusive<usize> = 8..=32;
+/// Requests that one system call submits. The next ones follow when all have ended. Half of the queue is left to reads.
+const BATCH: usize = 30;
+/// A round appends to the checksum log from so many checksums on, although nobody waits for them. That keeps the steps of a fold small.
+const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
+/// Pause before the next attempt to make the checksum log.
+const CREATE_PAUSE: Duration = Duration::from_secs(60);
 /// Most pages of checksums that a round writes for one reason. The blocks that gather meanwhile wait for them.
 pub(super) const ROUND_PAGES: usize = 128;
 /// How often to try again while the machine lacks something.
@@ -32,7 +41,7 @@ const RETRY: Duration = Duration::from_millis(500);
 /// How often to read a page before its other checksums are given up. They are those of 4 MiB, which must then come from the peers.
 const PAGE_TRIES: usize = 4;
 
-/// Somebody waits for the end of the next round, which also writes these pages and then syncs these slabs.
+/// Somebody waits for the end of the next round, which also makes the checksums of these pages durable, and then syncs these slabs.
 pub(super) struct Barrier {
     pub(super) pages: Vec<Page>,
     /// A slot of each.
@@ -40,16 +49,112 @@ pub(super) struct Barrier {
     pub(super) passed: oneshot::Sender<()>,
 }
 
-/// Runs until the disk fails.
-pub(super) async fn run(io: Arc<SlotIo>) {
-    let error = loop {
-        until_due(&io).await;
-        if let Err(error) = round(&io).await {
-            break error;
+/// The state of the task.
+pub(super) struct Flusher {
+    io: Arc<SlotIo>,
+    /// Without it, checksums become durable in their pages.
+    log: Option<ChecksumLog>,
+    create_at: Instant,
+}
+
+impl Flusher {
+    pub(super) fn new(io: Arc<SlotIo>, log: Option<ChecksumLog>) -> Self {
+        Self { io, log, create_at: Instant::now() }
+    }
+
+    /// Runs until the disk fails.
+    pub(super) async fn run(mut self) {
+        let error = loop {
+            until_due(&self.io).await;
+            self.create_log().await;
+            if let Err(error) = self.round().await {
+                break error;
+            }
+        };
+        self.io.slabs.fail(&error);
+        self.io.progress.notify_waiters();
+    }
+
+    /// Makes the checksum log once the cluster's level allows it.
+    async fn create_log(&mut self) {
+        let slabs = &self.io.slabs;
+        if self.log.is_some() || !ChecksumLog::is_allowed(slabs.level()) || Instant::now() < self.create_at {
+            return;
         }
-    };
-    io.slabs.fail(&error);
-    io.progress.notify_waiters();
+
+        let slabs = Arc::clone(slabs);
+        match blocking(move || ChecksumLog::create(slabs.dir(), slabs.most_bytes()?)).await {
+            Ok(log) => {
+                let mut memory = self.io.memory();
+                memory.unlogged = Some(memory.sums.changes().all().collect());
+                self.log = Some(log);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "could not make the checksum log, small writes cost more until then");
+                self.create_at = Instant::now() + CREATE_PAUSE;
+            }
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), StoreError> {
+        let io = &*Arc::clone(&self.io);
+        let (Round { pages_first, runs }, barriers) = {
+            let mut memory = io.memory();
+            io.measure(&memory);
+            (memory.buffer.begin_round(), std::mem::take(&mut memory.barriers))
+        };
+
+        if !pages_first.is_empty() {
+            let written = self.write_checksums(pages_first).await?;
+            each(io, io.slabs_of(&written), |slot| io.sync(slot)).await?;
+        }
+        each(io, 0..runs.len(), |number| write_run(io, runs[number].0, &runs[number].1)).await?;
+
+        let pages = BTreeSet::from_iter(barriers.iter().flat_map(|barrier| barrier.pages.iter().copied()));
+        if !pages.is_empty() || io.memory().unlogged() >= APPEND_CHECKSUMS {
+            self.write_checksums(pages).await?;
+        }
+        each(io, surplus(io), |page| write_page(io, page)).await?;
+        each(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone()), |slot| io.sync(slot)).await?;
+
+        io.measure(&io.memory());
+        io.progress.notify_waiters();
+        for barrier in barriers {
+            // Its caller may have stopped waiting.
+            let _ = barrier.passed.send(());
+        }
+        Ok(())
+    }
+
+    /// Writes at least the changed checksums of these pages. Returns the pages that are durable only after a sync of their slabs.
+    async fn write_checksums(&mut self, pages: BTreeSet<Page>) -> Result<BTreeSet<Page>, StoreError> {
+        let io = &*self.io;
+        let Some(log) = &mut self.log else {
+            each(io, pages.iter().copied(), |page| write_page(io, page)).await?;
+            return Ok(pages);
+        };
+
+        let unlogged = io.memory().unlogged.replace(Vec::new()).unwrap_or_default();
+        let mut rest = &unlogged[..];
+        while !rest.is_empty() {
+            let due = log.due_pages();
+            each(io, due.iter().copied(), |page| write_page(io, page)).await?;
+            each(io, io.slabs_of(&due), |slot| io.sync(slot)).await?;
+            log.folded();
+
+            let (at, records) = log.append(&mut rest, io.slabs.level());
+            let append = async |()| Ok(io.queue.write_durable(&log.file, at, records.clone()).await?);
+            each(io, [()], |()| append(())).await?;
+            io.metrics.logged_bytes.inc_by(records.len() as u64);
+        }
+        Ok(BTreeSet::new())
+    }
+}
+
+/// Returns pages to write so that changed checksums take less memory.
+fn surplus(io: &SlotIo) -> Vec<Page> {
+    let memory = io.memory();
+    memory.sums.changes().pages().take(if memory.has_surplus() { ROUND_PAGES } else { 0 }).collect()
 }
 
 async fn until_due(io: &SlotIo) {
@@ -65,36 +170,12 @@ async fn until_due(io: &SlotIo) {
     let _ = tokio::time::timeout(ROUND_WAIT, gathering).await;
 }
 
-async fn round(io: &SlotIo) -> Result<(), StoreError> {
-    let (Round { pages_first, runs }, barriers, mut pages) = {
-        let mut memory = io.memory();
-        io.measure(&memory);
-        let surplus: BTreeSet<Page> = memory.sums.surplus().take(ROUND_PAGES).collect();
-        (memory.buffer.begin_round(), std::mem::take(&mut memory.barriers), surplus)
-    };
-    pages.extend(barriers.iter().flat_map(|barrier| &barrier.pages));
-
-    each(io, pages_first.iter().copied(), |page| write_page(io, page)).await?;
-    each(io, pages_first.iter().map(|page| page.first_slot()), |slot| io.sync(slot)).await?;
-    each(io, 0..runs.len(), |number| write_run(io, runs[number].0, &runs[number].1)).await?;
-    each(io, pages.into_iter(), |page| write_page(io, page)).await?;
-    each(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone()), |slot| io.sync(slot)).await?;
-
-    io.measure(&io.memory());
-    io.progress.notify_waiters();
-    for barrier in barriers {
-        // Its caller may have stopped waiting.
-        let _ = barrier.passed.send(());
-    }
-    Ok(())
-}
-
 /// Does `work` for all items, several at a time.
 fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError>> + Send>(
     io: &'a SlotIo,
-    items: impl Iterator<Item = T>,
+    items: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> F + Copy + Send + Sync + 'a,
-) -> futures_util::future::BoxFuture<'a, Result<(), StoreError>> {
+) -> BoxFuture<'a, Result<(), StoreError>> {
     let until_done = move |item| async move {
         let mut _waiting: Option<Waiting<'_>> = None;
         loop {
@@ -109,8 +190,12 @@ fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError
     };
 
     let items = Vec::from_iter(items);
-    let depth = (DEPTH.start() * items.len() / ROUND_BLOCKS).clamp(*DEPTH.start(), *DEPTH.end());
-    Box::pin(stream::iter(items).map(Ok).try_for_each_concurrent(depth, until_done))
+    Box::pin(async move {
+        for batch in items.chunks(BATCH) {
+            try_join_all(batch.iter().copied().map(until_done)).await?;
+        }
+        Ok(())
+    })
 }
 
 async fn write_run(io: &SlotIo, first: Address, blocks: &[Bytes]) -> Result<(), StoreError> {
@@ -126,29 +211,45 @@ async fn write_run(io: &SlotIo, first: Address, blocks: &[Bytes]) -> Result<(), 
     Ok(())
 }
 
+/// Writes the changed checksums of a page to its table.
 async fn write_page(io: &SlotIo, page: Page) -> Result<(), StoreError> {
-    if !io.memory().sums.is_dirty(page) {
+    if io.memory().sums.changes().count_of(page) == 0 {
         return Ok(());
     }
     let Some(slab) = io.slabs.find(page.first_slot()) else {
         io.memory().sums.abandon(page);
         return Ok(());
     };
-    for tries in 1..=PAGE_TRIES {
-        io.load_page(page).await?;
-        if io.has(page) || tries == PAGE_TRIES {
-            break;
-        }
-        tokio::time::sleep(RETRY).await;
-    }
 
+    let mut sums = unchanged_sums(io, page).await?;
+    io.memory().sums.changes().apply(page, &mut sums);
     let mut data = AlignedBuffer::with_capacity(BLOCK);
-    match io.memory().sums.begin_write(page) {
-        Some(sums) => sums.iter().for_each(|sum| data.extend(&sum.to_le_bytes())),
-        None => return Ok(()),
-    }
+    sums.iter().for_each(|sum| data.extend(&sum.to_le_bytes()));
+
     io.metrics.page_writes.inc();
-    let written = io.write(&slab, slab.sums_at(page.first_slot()), data.freeze()).await;
-    io.memory().sums.end_write(page, written.is_ok());
-    written
+    io.write(&slab, slab.sums_at(page.first_slot()), data.freeze()).await?;
+    io.memory().sums.written(page, &sums);
+    Ok(())
+}
+
+/// Returns a page in which the checksums that have not changed are right, or [`DAMAGED`] if the disk has lost them.
+async fn unchanged_sums(io: &SlotIo, page: Page) -> Result<Box<[u32; PAGE_SUMS]>, StoreError> {
+    for tries in 1..=PAGE_TRIES {
+        {
+            let memory = io.memory();
+            if let Some(sums) = memory.sums.complete(page) {
+                return Ok(Box::new(*sums));
+            }
+            if memory.sums.changes().count_of(page) == PAGE_SUMS {
+                break;
+            }
+        }
+
+        match io.read_page(page).await? {
+            Some(sums) => return Ok(sums),
+            None if tries < PAGE_TRIES => tokio::time::sleep(RETRY).await,
+            None => {}
+        }
+    }
+    Ok(Box::new([DAMAGED; _]))
 }

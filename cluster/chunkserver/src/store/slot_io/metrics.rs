@@ -10,6 +10,8 @@ pub struct Metrics {
     pub(super) buffered_bytes: Gauge,
     pub(super) buffer_waits: Counter,
     pub(super) cached_bytes: Gauge,
+    pub(super) changed_bytes: Gauge,
+    pub(super) logged_bytes: Counter,
     pub(super) page_reads: Counter,
     pub(super) page_writes: Counter,
     pub(crate) block_hits: Counter,
@@ -29,6 +31,16 @@ impl Metrics {
             self.buffer_waits.clone(),
         );
         registry.register("cache_bytes", "memory of cached checksums and blocks", self.cached_bytes.clone());
+        registry.register(
+            "checksum_changes_bytes",
+            "memory of checksums whose pages are not written yet",
+            self.changed_bytes.clone(),
+        );
+        registry.register(
+            "checksum_log_bytes",
+            "bytes appended to the checksum log",
+            self.logged_bytes.clone(),
+        );
         registry.register(
             "checksum_page_reads",
             "pages of checksums read from the disk",

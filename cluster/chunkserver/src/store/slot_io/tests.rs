@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::store::slabs::tests::{opened, take, until};
+use crate::store::slabs::{Claim, Limits};
 use futures_util::FutureExt;
 use spline_disk::{Access, AccessKind, Engine, IoThread};
 use spline_process::shortage::Shortage;
+use spline_types::{ClusterLevel, Level};
 use std::future::ready;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -27,7 +29,7 @@ impl Running {
     /// `queue` may add faults to the thread's queue.
     pub(crate) fn on(slabs: Arc<Slabs>, queue: impl FnOnce(&DiskQueue) -> DiskQueue) -> Self {
         let thread = IoThread::start("test", Engine::IoUring).expect("starts");
-        Self { io: SlotIo::start(slabs, queue(thread.queue()), 0), _thread: thread }
+        Self { io: SlotIo::start(slabs, queue(thread.queue()), 0).expect("starts"), _thread: thread }
     }
 }
 
@@ -244,10 +246,11 @@ fn a_page_that_can_not_be_read_for_a_moment_loses_no_checksum() {
 }
 
 #[test]
-fn a_small_cache_writes_checksums_early_and_finds_them_again() {
+fn with_little_memory_checksums_are_written_early_and_found_again() {
     let bench = Bench::new(|access| ready(Ok(access.bytes)));
     let io = &bench.running.io;
     io.memory().sums = ChecksumCache::new(4);
+    io.memory().changed_bytes = 300;
     let starts = Vec::from_iter(
         (0..16).map(|page| Address::new(Slot(bench.slab.first), 0) + page * address::PAGE_SUMS),
     );
@@ -259,5 +262,56 @@ fn a_small_cache_writes_checksums_early_and_finds_them_again() {
     for (sum, at) in (100..).zip(&starts) {
         assert_eq!(wait(io.read(*at, 2)).expect("reads").expect("is readable").1, [sum, 0]);
     }
-    assert!(io.memory().sums.len() <= 6);
+    assert!(io.memory().sums.len() <= 4 && io.metrics.page_writes.get() >= 8);
+}
+
+/// Opens the slabs of `dir`, with so little capacity that a checksum log gets the smallest ring.
+fn at_level(dir: &Path, level: &ClusterLevel) -> Running {
+    let limits = Limits { spare_chunks: 4, capacity: 1 << 30, files: 8 };
+    Running::on(Slabs::open(dir, limits, level.clone(), Claim::default).expect("opens"), DiskQueue::clone)
+}
+
+#[test]
+fn from_its_level_on_a_checkpoint_appends_checksums_and_touches_no_page() {
+    let (dir, level) = (tempfile::tempdir().expect("tempdir"), ClusterLevel::new(Level::SNAPSHOTS));
+    let running = at_level(dir.path(), &level);
+    let io = &running.io;
+    io.slabs.serve(true);
+    let at = Address::new(take(&io.slabs, 1)[0], 0);
+    let pages = [at.page()].into();
+
+    io.set_sums(at, &[5]);
+    wait(io.persist(&pages)).expect("is durable");
+    assert!(!dir.path().join("checksums").exists(), "the build before must be able to read the directory");
+
+    io.set_sums(at + 1, &[6]);
+    level.raise(Level::WORKERS);
+    wait(io.persist(&pages)).expect("is durable");
+    io.set_sums(at + 2, &[7]);
+    wait(io.persist(&pages)).expect("is durable");
+    let Metrics { page_reads, page_writes, logged_bytes, .. } = &io.metrics;
+    assert_eq!([page_reads, page_writes, logged_bytes].map(|counter| counter.get()), [1, 1, 8192]);
+
+    drop(running);
+    let found = wait(at_level(dir.path(), &level).io.read(at, 4)).expect("reads").expect("is readable");
+    assert_eq!(found.1, [5, 6, 7, 0]);
+}
+
+#[test]
+fn checksums_outlast_the_laps_of_their_log() {
+    let (dir, level) = (tempfile::tempdir().expect("tempdir"), ClusterLevel::new(Level::WORKERS));
+    let running = at_level(dir.path(), &level);
+    running.io.slabs.serve(true);
+    let at = Address::new(take(&running.io.slabs, 1)[0], 0);
+
+    for (number, sum) in (100..140).enumerate() {
+        running.io.set_sums(at, &[sum]);
+        running.io.set_sums(at + 1 + number, &[sum]);
+        wait(running.io.persist(&[at.page()].into())).expect("is durable");
+    }
+    assert!((3..=5).contains(&running.io.metrics.page_writes.get()));
+
+    drop(running);
+    let found = wait(at_level(dir.path(), &level).io.read(at, 41)).expect("reads").expect("is readable");
+    assert_eq!(found.1, Vec::from_iter([139].into_iter().chain(100..140)));
 }
