@@ -87,12 +87,12 @@ impl ServerState {
 pub enum Outcome {
     /// The change was made.
     Done,
-    /// The data of a read.
-    Data(Bytes),
+    /// The data of a read, in pieces.
+    Data(Vec<Bytes>),
     /// The allocation, for a status request.
     Extents(Vec<Extent>),
     /// The encoded cover of a clone's chunk, and the data or encoded extents, if any block of the range is covered.
-    Covered(Bytes, Bytes),
+    Covered(Bytes, Vec<Bytes>),
 }
 
 /// One replica.
@@ -183,21 +183,23 @@ impl Copyset {
             ChunkOp::Peek if !payload.is_empty() => {
                 let parts = Parts::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
                 let hashes = Box::pin(self.hashes(mend::peeked(&command), parts)).await;
-                Ok(Outcome::Data(hashes.map_err(fault_of_store)?.encode()))
+                Ok(Outcome::Data(vec![hashes.map_err(fault_of_store)?.encode()]))
             }
             ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == mend::ASK_DIGEST => {
                 let looked = Box::pin(self.look(mend::peeked(&command)))
                     .await
                     .ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
-                Ok(Outcome::Data(looked.encode()))
+                Ok(Outcome::Data(vec![looked.encode()]))
             }
             ChunkOp::Peek if command.range.length() == 0 => {
-                Ok(Outcome::Data(Progress::of(&self.shared, &self.group.status()).encode()))
+                Ok(Outcome::Data(vec![Progress::of(&self.shared, &self.group.status()).encode()]))
             }
             // The peer that asked checks the data by how far this replica has applied the log.
             ChunkOp::Peek => {
                 let read = Box::pin(mend::read(&self.shared, mend::peeked(&command), command.range)).await;
-                read.map_err(fault_of_store)?.map(Outcome::Data).ok_or(Fault::Invalid(Invalid::Gone))
+                read.map_err(fault_of_store)?
+                    .map(|data| Outcome::Data(vec![data]))
+                    .ok_or(Fault::Invalid(Invalid::Gone))
             }
             ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {

@@ -195,10 +195,8 @@ impl Service {
         self.metrics.answered(command.op, result.as_ref().map(drop).map_err(|fault| *fault), start.elapsed());
         match result {
             Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
-            Ok(Outcome::Data(data)) => (Reply::DONE, vec![data]),
-            Ok(Outcome::Covered(cover, rest)) => {
-                (Reply::DONE, [cover, rest].into_iter().filter(|part| !part.is_empty()).collect())
-            }
+            Ok(Outcome::Data(data)) => (Reply::DONE, data),
+            Ok(Outcome::Covered(cover, rest)) => (Reply::DONE, [vec![cover], rest].concat()),
             Ok(Outcome::Extents(extents)) => (Reply::DONE, vec![encode_extents(&extents)]),
             Err(fault @ Fault::Unavailable(Unavailable::NotLeader)) => {
                 let leader_hint = copyset.and_then(|copyset| copyset.leader());

@@ -53,7 +53,7 @@ impl Copyset {
         self.seal(&command).await?;
         let changes = self.shared.store.changes(command.chunk.volume, command.view.era, base);
         self.check_view(&command)?;
-        Ok(Outcome::Data(encode_changes(&changes)))
+        Ok(Outcome::Data(vec![encode_changes(&changes)]))
     }
 
     /// Whether no change can get into the command's snapshot any more.

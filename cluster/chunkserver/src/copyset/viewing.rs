@@ -5,7 +5,6 @@
 use super::Outcome;
 use crate::store::chunk_store::Viewed;
 use crate::store::{ChunkStore, StoreError};
-use bytes::Bytes;
 use spline_types::{ChunkCommand, ChunkOp, Cover, Extent, Fault, Invalid};
 use spline_wire::chunk::encode_extents;
 use spline_wire::layered::encode_cover;
@@ -42,7 +41,7 @@ async fn answer_from(
     // The cover is taken before the data, because a change adds it after the data.
     let cover = map.map_or(&Cover::NONE, |map| map.history.covered());
     if op == ChunkOp::Cover || (view.layered && !cover.has_any(range)) {
-        return Ok(Ok(Outcome::Covered(encode_cover(cover), Bytes::new())));
+        return Ok(Ok(Outcome::Covered(encode_cover(cover), Vec::new())));
     }
     let cover = view.layered.then(|| encode_cover(cover));
     let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
@@ -54,7 +53,7 @@ async fn answer_from(
         let hole = Extent { length: range.length().into(), hole: true, zero: true };
         let extents = chunk.map_or_else(|| vec![hole], |chunk| chunk.extents(range));
         return Ok(Ok(match cover {
-            Some(cover) => Outcome::Covered(cover, encode_extents(&extents)),
+            Some(cover) => Outcome::Covered(cover, vec![encode_extents(&extents)]),
             None => Outcome::Extents(extents),
         }));
     }

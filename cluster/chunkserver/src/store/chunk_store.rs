@@ -174,10 +174,10 @@ impl ChunkStore {
     /// # Errors
     /// As [`Chunk::read`].
     pub async fn read(&self, id: impl Into<MapId>, range: ChunkRange) -> Result<Bytes, StoreError> {
-        self.read_from(self.get(id).as_deref(), range, false).await
+        Ok(self.read_from(self.get(id).as_deref(), range, false).await?.concat().into())
     }
 
-    /// Reads a range of a chunk that was looked up before. If many guests may read it, it `is_hot`.
+    /// Reads a range of a chunk that was looked up before, without joining its pieces. If many guests may read it, it `is_hot`.
     ///
     /// # Errors
     /// As [`Chunk::read`].
@@ -186,9 +186,9 @@ impl ChunkStore {
         chunk: Option<&Chunk>,
         range: ChunkRange,
         is_hot: bool,
-    ) -> Result<Bytes, StoreError> {
+    ) -> Result<Vec<Bytes>, StoreError> {
         let read = match chunk {
-            None => Ok(vec![0; range.length() as usize].into()),
+            None => Ok(vec![vec![0; range.length() as usize].into()]),
             Some(chunk) if is_hot => Box::pin(chunk.read_cached(range)).await,
             Some(chunk) => chunk.read(range).await,
         };

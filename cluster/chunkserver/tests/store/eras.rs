@@ -42,7 +42,7 @@ async fn write(copyset: &Copyset, view: View, at: u32, byte: u8) -> Result<(), F
 
 async fn ask(copyset: &Copyset, command: ChunkCommand, payload: &[u8]) -> Result<Bytes, Fault> {
     match copyset.execute(command, Bytes::copy_from_slice(payload)).await? {
-        Outcome::Data(data) => Ok(data),
+        Outcome::Data(data) => Ok(data.concat().into()),
         other => panic!("not data: {other:?}"),
     }
 }

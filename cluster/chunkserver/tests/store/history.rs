@@ -91,7 +91,7 @@ impl History {
     pub(crate) fn check(&self, index: u64, chunk: &Chunk) {
         let id = chunk.id();
         let state = &self.states[index as usize][id.index.get() as usize];
-        let found = crate::wait(chunk.read(window())).expect("a chunk reads");
+        let found = crate::wait(chunk.read(window())).expect("a chunk reads").concat();
         assert!(found == state.content, "wrong data: chunk={id} index={index}");
         let digest = crate::wait(chunk.summary()).expect("sums up").digest;
         assert_eq!(digest, *state.digest.get_or_init(|| digest), "digests differ: chunk={id} index={index}");

@@ -199,13 +199,13 @@ impl Volume {
         };
         let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else { bail!("the answer has no cover") };
         let cover = take_cover(&mut cover)?;
-        let mut data = if cover.has_any(window()) { data } else { zeros() }.to_vec();
+        let mut data = if cover.has_any(window()) { data.concat() } else { zeros().to_vec() };
         for gap in cover.gaps(window()).map(in_window) {
             data[gap.clone()].copy_from_slice(&LAYER[gap]);
         }
         Ok(cover == content.cover
             && data == content.data[LAYERED]
-            && read(0)? == Ok(Outcome::Data(content.data[0].clone())))
+            && matches!(read(0)?, Ok(Outcome::Data(data)) if data.concat() == content.data[0]))
     }
 
     /// An incremental backup on any of the last bases has the snapshot's content.

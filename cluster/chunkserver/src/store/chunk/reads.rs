@@ -38,11 +38,11 @@ struct Loaded {
 }
 
 impl Chunk {
-    /// Reads a range. Blocks that are not there read as zeros.
+    /// Reads a range, in pieces that follow one another. Blocks that are not there read as zeros.
     ///
     /// # Errors
     /// `Corrupt` if a block does not match its checksum or the disk can not read it; `Short`; `Io`.
-    pub async fn read(&self, range: ChunkRange) -> Result<Bytes, StoreError> {
+    pub async fn read(&self, range: ChunkRange) -> Result<Vec<Bytes>, StoreError> {
         self.assemble(range, self.load(blocks_of(range)).await?)
     }
 
@@ -50,7 +50,7 @@ impl Chunk {
     ///
     /// # Errors
     /// As [`Chunk::read`].
-    pub async fn read_cached(&self, range: ChunkRange) -> Result<Bytes, StoreError> {
+    pub async fn read_cached(&self, range: ChunkRange) -> Result<Vec<Bytes>, StoreError> {
         let blocks = blocks_of(range);
         if parts_of(&blocks).len() == 1 {
             let mut tries = 0;
@@ -190,24 +190,25 @@ impl Chunk {
     }
 
     /// Returns the bytes of `range`, of which these blocks are there.
-    fn assemble(&self, range: ChunkRange, mut all: Vec<Loaded>) -> Result<Bytes, StoreError> {
+    fn assemble(&self, range: ChunkRange, all: Vec<Loaded>) -> Result<Vec<Bytes>, StoreError> {
         if let Some(damaged) = all.iter().find(|loaded| !loaded.is_sound) {
             return Err(StoreError::Corrupt { chunk: self.key(), block: damaged.first });
         }
 
-        let blocks = blocks_of(range);
-        let mut data =
-            all.pop_if(|only| only.sums.len() == blocks.len()).map(|only| only.data).unwrap_or_else(|| {
-                let mut data = Vec::with_capacity(blocks.len() * BLOCK);
-                for loaded in &all {
-                    data.resize((loaded.first - blocks.start) as usize * BLOCK, 0);
-                    data.extend_from_slice(&loaded.data);
-                }
-                data.resize(blocks.len() * BLOCK, 0);
-                data.into()
-            });
-        data.advance((range.offset() as usize % BLOCK).min(data.len()));
-        data.truncate(range.length() as usize);
-        Ok(data)
+        let (mut at, end) = (range.offset() as usize, (range.offset() + range.length()) as usize);
+        let zeros = |bytes: usize| (bytes > 0).then(|| Bytes::from(vec![0; bytes]));
+        let mut pieces = Vec::with_capacity(all.len());
+        for Loaded { first, mut data, .. } in all {
+            let start = first as usize * BLOCK;
+            pieces.extend(zeros(start.saturating_sub(at)));
+
+            data.truncate(end - start);
+            let skipped = at.saturating_sub(start);
+            at = start + data.len();
+            data.advance(skipped);
+            pieces.push(data);
+        }
+        pieces.extend(zeros(end - at));
+        Ok(pieces)
     }
 }

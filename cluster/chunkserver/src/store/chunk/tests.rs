@@ -84,7 +84,7 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
         assert_eq!(other.map().place(0), map.place(0));
         open.send_replace(true);
         assert!(
-            wait(read).expect("reads") == [0; BLOCK][..],
+            wait(read).expect("reads").concat() == [0; BLOCK][..],
             "the other volume's block matches the checksum"
         );
     }
@@ -97,7 +97,7 @@ fn a_block_of_a_snapshot_is_read_from_the_disk_once_and_never_after_a_write() {
     let io = &running.io;
     io.slabs.serve(true);
     let chunk = written(io, 1, Arc::default(), &vec![5; BLOCK].into());
-    let read = || (wait(chunk.read_cached(range(7, 1))).expect("reads")[0], io.metrics.block_hits.get());
+    let read = || (wait(chunk.read_cached(range(7, 1))).expect("reads")[0][0], io.metrics.block_hits.get());
     assert_eq!([read(), read()], [(5, 0), (5, 1)]);
 
     written(io, 1, chunk.map(), &vec![6; BLOCK].into());

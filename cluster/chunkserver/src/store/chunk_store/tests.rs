@@ -183,7 +183,7 @@ proptest! {
             }
             prop_assert!(bench.read(0, AREA as u32).expect("reads") == model);
             for (chunk, content) in &kept {
-                prop_assert!(wait(chunk.read(range(0, AREA as u32))).expect("reads") == *content);
+                prop_assert!(wait(chunk.read(range(0, AREA as u32))).expect("reads").concat() == *content);
             }
             let mut at = 0;
             let chunk = bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
@@ -237,7 +237,7 @@ fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     let read = wait(kept.read(range(0, 16_384)));
     assert!(matches!(read, Err(StoreError::Corrupt { block: 1, .. })));
     assert!(bench.mend(&kept, 1, &[5; 4096]));
-    assert_eq!(wait(kept.read(range(0, 16_384))).expect("is sound"), vec![5; 16_384]);
+    assert_eq!(wait(kept.read(range(0, 16_384))).expect("is sound").concat(), vec![5; 16_384]);
 }
 
 /// The checksum is that of the last write. The block is as any of them has left it, and may have rotted too.
