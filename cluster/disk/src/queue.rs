@@ -12,7 +12,7 @@ use std::{fmt, io};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Most syncs at once. Each occupies a thread, of the kernel or of the pool, and other requests need one too at times.
+/// Most syncs at once. Each occupies a thread, of the kernel or of the pool.
 pub(crate) const SYNCS: usize = 2;
 
 /// What a request does.

@@ -10,6 +10,7 @@
 //! the other groups.
 
 use std::iter::Peekable;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,11 +29,9 @@ const QUEUE: usize = 2048;
 /// A proposal of more bytes, or a round that has gathered four times as many, starts at once. Waiting would save
 /// nothing and delay large writes.
 const SMALL_BYTES: usize = 64 << 10;
-/// Longest wait for the previous round. That takes less in a healthy group, unless its disks rotate.
-const ROUND_WAIT: Duration = Duration::from_millis(4);
-/// After a round that took this long, the next one waits for the callers that it has answered. Faster rounds
-/// would lose by that, because the timer is exact to a millisecond.
-const SLOW_ROUND: Duration = Duration::from_millis(1);
+/// A round waits half as long again as the previous one took, within these limits. The timer is exact to a
+/// millisecond.
+const ROUND_WAIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(6);
 
 /// A command, and the sender for its outcome.
 pub(crate) struct Proposal {
@@ -54,8 +53,26 @@ struct Aboard {
     proposals: usize,
     /// When the first of them began.
     since: Option<Instant>,
-    /// Until when the next round may wait for more proposals: half as long as the one before took.
-    fill_until: Option<Instant>,
+    /// When the previous round ended or was given up, and how long it had taken.
+    previous: Option<(Instant, Duration)>,
+}
+
+impl Aboard {
+    fn end_round(&mut self) {
+        self.proposals = 0;
+        self.previous = self.since.take().map(|since| (Instant::now(), since.elapsed()));
+    }
+
+    fn wait(&self) -> Duration {
+        let took = self.previous.map_or(Duration::ZERO, |(_, took)| took);
+        (took * 3 / 2).clamp(*ROUND_WAIT.start(), *ROUND_WAIT.end())
+    }
+
+    /// Whether a round has just ended that was slow enough for the timer to measure a wait for its callers.
+    fn follows_slow_round(&self) -> bool {
+        self.previous
+            .is_some_and(|(ended, took)| took >= *ROUND_WAIT.start() && ended.elapsed() < self.wait() / 2)
+    }
 }
 
 /// One proposal's part in a round. It is dropped when the outcome is known.
@@ -81,8 +98,7 @@ impl Drop for Seat {
         }
         aboard.proposals -= 1;
         if aboard.proposals == 0 {
-            let took = aboard.since.take().map(|since| since.elapsed()).filter(|took| *took >= SLOW_ROUND);
-            aboard.fill_until = took.map(|took| Instant::now() + took.min(ROUND_WAIT) / 2);
+            aboard.end_round();
             self.flight.landed.notify_waiters();
         }
     }
@@ -94,19 +110,22 @@ impl Flight {
         self.aboard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until no proposal is under way, but at most [`ROUND_WAIT`]. Whatever is still in flight then is
-    /// abandoned: no later round waits for it.
+    /// Waits until no proposal is under way.
     async fn landed(&self) {
-        let mut landed = std::pin::pin!(self.landed.notified());
-        // Enabled before the check below, so that no notification is missed.
-        landed.as_mut().enable();
-        let Aboard { number, proposals, .. } = *self.aboard();
-        if proposals > 0 && tokio::time::timeout(ROUND_WAIT, landed).await.is_err() {
-            let mut aboard = self.aboard();
-            if aboard.number == number {
-                *aboard = Aboard { number: number + 1, ..Aboard::default() };
-                self.landed.notify_waiters();
-            }
+        // Made before the check, so that no notification is missed.
+        let landed = self.landed.notified();
+        if self.aboard().proposals > 0 {
+            landed.await;
+        }
+    }
+
+    /// Gives up the proposals that are under way, unless that was done since `number`: no later round waits for them.
+    fn abandon(&self, number: u64) {
+        let mut aboard = self.aboard();
+        if aboard.number == number && aboard.proposals > 0 {
+            aboard.number += 1;
+            aboard.end_round();
+            self.landed.notify_waiters();
         }
     }
 }
@@ -130,8 +149,7 @@ async fn run(
     mut queue: mpsc::Receiver<Proposal>,
 ) {
     let (mut round, mut answered) = (Vec::new(), 0);
-    while gather(&mut round, &mut queue, &flight).await {
-        fill(&mut round, &mut queue, &flight, answered).await;
+    while gather(&mut round, &mut queue, &flight, answered).await {
         answered = round.len();
         metrics.round_proposals.observe(round.len() as f64);
         let mut proposals = round.drain(..).peekable();
@@ -168,41 +186,43 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
     Proposal { command: Placed { command: bundle::tie(&commands), place, is_bundle: true }, proposer }
 }
 
-/// Gathers the next round into `round`. Returns false if all senders are gone.
-async fn gather(round: &mut Vec<Proposal>, queue: &mut mpsc::Receiver<Proposal>, flight: &Flight) -> bool {
+/// Gathers the next round into `round`, after one that had `answered` proposals. Returns false if all senders are gone.
+async fn gather(
+    round: &mut Vec<Proposal>,
+    queue: &mut mpsc::Receiver<Proposal>,
+    flight: &Flight,
+    answered: usize,
+) -> bool {
     if queue.recv_many(round, QUEUE).await == 0 {
         return false;
     }
     // The proposals that arrived in the same read of a connection come from tasks that are ready to run by now.
     spline_wire::yield_to_ready().await;
-    let mut landed = std::pin::pin!(flight.landed());
-    while has_room(round) {
-        tokio::select! {
-            biased;
-            more = queue.recv_many(round, QUEUE) => if more == 0 { break },
-            () = &mut landed => break,
-        }
-    }
-    true
-}
 
-/// Waits for three quarters of the callers: those of this round, and those that the one before has `answered`.
-/// Otherwise they would take turns in two small rounds. A lone proposal never waits.
-async fn fill(
-    round: &mut Vec<Proposal>,
-    queue: &mut mpsc::Receiver<Proposal>,
-    flight: &Flight,
-    answered: usize,
-) {
-    let wanted = (round.len() + answered) * 3 / 4;
-    let Some(until) = flight.aboard().fill_until.filter(|until| round.len() > 1 && Instant::now() < *until)
-    else {
-        return;
+    let (before, mut has_landed) = (*flight.aboard(), false);
+    let waiting = async {
+        let mut landed = std::pin::pin!(flight.landed());
+        while has_room(round) && !has_landed {
+            tokio::select! {
+                biased;
+                more = queue.recv_many(round, QUEUE) => if more == 0 { return },
+                () = &mut landed => has_landed = true,
+            }
+        }
+
+        // Most callers that were just answered come back. Without this wait they would take turns with the others in two
+        // small rounds. A lone proposal never waits for them.
+        if round.len() > 1 && flight.aboard().follows_slow_round() {
+            let wanted = (round.len() + answered) * 3 / 4;
+            while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0 {}
+        }
     };
 
-    let filling =
-        async { while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0 {} };
-    let _ = tokio::time::timeout_at(until, filling).await;
+    // One timer for both waits, because setting one costs two system calls.
+    if tokio::time::timeout(before.wait(), waiting).await.is_err() && !has_landed {
+        flight.abandon(before.number);
+    }
+    true
 }
 
 fn has_room(round: &[Proposal]) -> bool {
@@ -233,13 +253,13 @@ mod tests {
         let mut round = Vec::new();
         let begun = Instant::now();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight).await);
+        assert!(gather(&mut round, &mut queue, &flight, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, Duration::ZERO), "nothing is under way: no wait");
 
         let seats = [Seat::take(&flight), Seat::take(&flight)];
         let mut next = Vec::new();
         {
-            let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &flight));
+            let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &flight, 0));
             for _ in 0..3 {
                 sender.send(proposal(4096)).await.expect("there is room");
                 assert!(gathering.as_mut().now_or_never().is_none(), "the round before is under way");
@@ -252,7 +272,7 @@ mod tests {
         }
         assert_eq!((next.len(), begun.elapsed()), (3, Duration::ZERO));
         drop(sender);
-        assert!(!gather(&mut next, &mut queue, &flight).await);
+        assert!(!gather(&mut next, &mut queue, &flight, 0).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -260,15 +280,23 @@ mod tests {
         let (sender, mut queue) = mpsc::channel(QUEUE);
         let flight = Arc::<Flight>::default();
         // How long the round before took, what has gathered and what is on its way; then the size of the round and its wait.
-        let cases = [(0, 2, 9, 2, 0), (2, 1, 9, 1, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 1), (100, 2, 0, 2, 2)];
+        let cases = [(0, 2, 9, 2, 0), (2, 1, 9, 1, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 3), (100, 2, 0, 2, 6)];
         for (took, gathered, coming, size, waited) in cases {
             let seat = Seat::take(&flight);
             tokio::time::advance(Duration::from_millis(took)).await;
             drop(seat);
-            (0..coming).for_each(|_| sender.try_send(proposal(4096)).expect("there is room"));
 
-            let (mut round, begun) = (Vec::from_iter((0..gathered).map(|_| proposal(4096))), Instant::now());
-            fill(&mut round, &mut queue, &flight, 10).await;
+            let send =
+                |count| (0..count).for_each(|_| sender.try_send(proposal(4096)).expect("there is room"));
+            let (mut round, begun) = (Vec::new(), Instant::now());
+            send(gathered);
+            {
+                let mut gathering = std::pin::pin!(gather(&mut round, &mut queue, &flight, 10));
+                // The first poll only yields.
+                let has_ended = (0..2).any(|_| gathering.as_mut().now_or_never().is_some());
+                send(coming);
+                assert!(has_ended || gathering.await);
+            }
             assert_eq!((round.len(), begun.elapsed()), (size, Duration::from_millis(waited)));
             while queue.try_recv().is_ok() {}
         }
@@ -304,19 +332,19 @@ mod tests {
         let stuck = Seat::take(&flight);
         let (mut round, begun) = (Vec::new(), Instant::now());
         sender.send(proposal(1 << 20)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight).await);
+        assert!(gather(&mut round, &mut queue, &flight, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, Duration::ZERO));
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight).await);
+        assert!(gather(&mut round, &mut queue, &flight, 0).await);
         assert_eq!(round.len(), 1);
         let waited = begun.elapsed();
-        assert!(waited <= 2 * ROUND_WAIT, "{waited:?}");
+        assert!(waited <= 2 * *ROUND_WAIT.start(), "{waited:?}");
 
         // The stuck proposal is abandoned: no later round waits for it, and its end changes nothing.
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight).await);
+        assert!(gather(&mut round, &mut queue, &flight, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, waited));
         let seat = Seat::take(&flight);
         drop(stuck);
