@@ -33,6 +33,10 @@ const SMALL_BYTES: usize = 64 << 10;
 /// millisecond.
 const ROUND_WAIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(6);
 
+/// After so many rounds of several proposals each, their callers are expected back. A burst of writes that ends with
+/// a lone one, as a journal's commit does, has fewer.
+const STEADY_ROUNDS: usize = 4;
+
 /// A command, and the sender for its outcome.
 pub(crate) struct Proposal {
     pub(crate) command: Placed,
@@ -148,9 +152,11 @@ async fn run(
     metrics: Arc<Metrics>,
     mut queue: mpsc::Receiver<Proposal>,
 ) {
-    let (mut round, mut answered) = (Vec::new(), 0);
-    while gather(&mut round, &mut queue, &flight, answered).await {
-        answered = round.len();
+    let (mut round, mut steady_rounds, mut expected) = (Vec::new(), 0, 0);
+    while gather(&mut round, &mut queue, &flight, expected).await {
+        steady_rounds = if round.len() > 1 { steady_rounds + 1 } else { 0 };
+        expected = if steady_rounds >= STEADY_ROUNDS { round.len() } else { 0 };
+
         metrics.round_proposals.observe(round.len() as f64);
         let mut proposals = round.drain(..).peekable();
         while let Some(first) = proposals.next() {
@@ -186,12 +192,12 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
     Proposal { command: Placed { command: bundle::tie(&commands), place, is_bundle: true }, proposer }
 }
 
-/// Gathers the next round into `round`, after one that had `answered` proposals. Returns false if all senders are gone.
+/// Gathers the next round into `round`, with the `expected` callers of the one before. Returns false if all senders are gone.
 async fn gather(
     round: &mut Vec<Proposal>,
     queue: &mut mpsc::Receiver<Proposal>,
     flight: &Flight,
-    answered: usize,
+    expected: usize,
 ) -> bool {
     if queue.recv_many(round, QUEUE).await == 0 {
         return false;
@@ -210,10 +216,9 @@ async fn gather(
             }
         }
 
-        // Most callers that were just answered come back. Without this wait they would take turns with the others in two
-        // small rounds. A lone proposal never waits for them.
-        if round.len() > 1 && flight.aboard().follows_slow_round() {
-            let wanted = (round.len() + answered) * 3 / 4;
+        // Without this wait the callers would take turns in two small rounds.
+        if flight.aboard().follows_slow_round() {
+            let wanted = (round.len() + expected) * 3 / 4;
             while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0 {}
         }
     };
@@ -280,7 +285,7 @@ mod tests {
         let (sender, mut queue) = mpsc::channel(QUEUE);
         let flight = Arc::<Flight>::default();
         // How long the round before took, what has gathered and what is on its way; then the size of the round and its wait.
-        let cases = [(0, 2, 9, 2, 0), (2, 1, 9, 1, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 3), (100, 2, 0, 2, 6)];
+        let cases = [(0, 2, 9, 2, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 3), (100, 2, 0, 2, 6)];
         for (took, gathered, coming, size, waited) in cases {
             let seat = Seat::take(&flight);
             tokio::time::advance(Duration::from_millis(took)).await;
