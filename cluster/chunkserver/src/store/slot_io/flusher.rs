@@ -28,8 +28,8 @@ pub(super) const ROUND_BLOCKS: usize = 512;
 pub(super) const ROUND_CHECKSUMS: usize = 16_384;
 /// or when a block has waited this long.
 const ROUND_WAIT: Duration = Duration::from_millis(100);
-/// Requests that one system call submits. The next ones follow when all have ended. Half of the queue is left to reads.
-const BATCH: usize = 30;
+/// Requests that one system call submits. The next ones follow when all have ended. The rest of the queue is left to reads.
+const BATCH: usize = 48;
 /// A round appends to the checksum log from so many checksums on, although nobody waits for them. That keeps the steps of a fold small.
 const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
 /// Pause before the next attempt to make the checksum log.
