@@ -116,7 +116,7 @@ impl Default for Config {
             election_max_ms: 1000,
             checkpoint_log: "64M".into(),
             log_segment: "64M".into(),
-            snapshot_rate: "100M".into(),
+            snapshot_rate: "400M".into(),
             scrub_rate: "8M".into(),
         }
     }
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(config.capacity().expect("parses"), 0);
         assert_eq!(config.checkpoint_log().expect("parses"), 64 << 20);
         assert_eq!(config.log_segment().expect("parses"), 64 << 20);
-        assert_eq!(config.snapshot_rate().expect("parses"), 100 << 20);
+        assert_eq!(config.snapshot_rate().expect("parses"), 400 << 20);
         assert_eq!(config.metrics_listen().expect("parses"), None);
         config.check().expect("good");
     }
