@@ -22,7 +22,7 @@ use spline_disk::AlignedBuffer;
 use spline_raft::{Annex, Bulk, LogCommand};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{ChunkId, ChunkIndex, ChunkOp, VolumeId};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -139,30 +139,22 @@ impl Annex for LargeWrites {
 impl LargeWrites {
     /// Writes the data of all parts. Where that fails, the data stays in the log.
     async fn write(&self, placed: &mut [Option<Parts>], commands: &[(&LogCommand, Range<usize>)]) {
-        // One sync covers all writes to a slab.
-        let mut slabs = BTreeMap::new();
-        for (owner, (parts, (command, range))) in placed.iter().zip(commands).enumerate() {
-            let Some(parts) = parts else { continue };
-            let mut data = command.payload.slice(range.clone());
-            for run in parts.slots.chunk_by(|slot, next| next.0 == slot.0 + 1) {
-                let bytes = data.split_to(run.len() * PART);
-                let slab = self.io.slabs.find(run[0]).expect("a slab with names stays");
-                let (_, runs, owners) =
-                    slabs.entry(slab.first).or_insert_with(|| (slab, Vec::new(), Vec::new()));
-                runs.push((run[0], bytes));
-                owners.push(owner);
-            }
-        }
+        let write = async |placed: &mut Option<Parts>, mut data: Bytes| {
+            let Some(parts) = placed else { return };
+            let runs = parts.slots.chunk_by(|slot, next| next.0 == slot.0 + 1);
+            let writes =
+                Vec::from_iter(runs.map(|run| self.io.write_slots(run[0], data.split_to(run.len() * PART))));
 
-        let writes = Vec::from_iter(slabs.values().map(|(slab, runs, _)| self.io.write_slots(slab, runs)));
-        for (written, (.., owners)) in join_all(writes).await.into_iter().zip(slabs.into_values()) {
-            if let Err(error) = written {
+            // All must have ended before their slots are given up.
+            if let Some(error) = join_all(writes).await.into_iter().find_map(Result::err) {
                 tracing::error!(%error, "a large write failed, its data goes to the log");
-                for parts in owners.into_iter().filter_map(|owner| placed[owner].take()) {
-                    self.io.slabs.give_up(&parts.slots);
-                }
+                self.io.slabs.give_up(&parts.slots);
+                *placed = None;
             }
-        }
+        };
+
+        let data = commands.iter().map(|(command, range)| command.payload.slice(range.clone()));
+        join_all(Vec::from_iter(placed.iter_mut().zip(data).map(|(placed, data)| write(placed, data)))).await;
     }
 }
 

@@ -37,6 +37,7 @@ pub struct Access {
     pub bytes: usize,
 }
 
+type Lane = mpsc::UnboundedSender<Request>;
 type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + Sync;
 
 /// The queue of an [`IoThread`](crate::IoThread). Clones share it, and may be used on any thread.
@@ -44,8 +45,8 @@ type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + S
 /// For files that were opened for direct IO, offsets and lengths must be multiples of the disk's sectors.
 #[derive(Clone)]
 pub struct DiskQueue {
-    urgent: mpsc::UnboundedSender<Request>,
-    others: mpsc::UnboundedSender<Request>,
+    urgent: Lane,
+    others: Lane,
     syncs: Arc<Semaphore>,
     runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
@@ -105,7 +106,7 @@ impl DiskQueue {
             let bytes = self.admit(Access { kind: AccessKind::Read, at, bytes: bytes - done }).await?;
 
             let count;
-            (count, into) = self.submit(file, at, Operation::Read { into, bytes }).await?;
+            (count, into) = self.submit(&self.others, file, at, Operation::Read { into, bytes }).await?;
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -119,15 +120,23 @@ impl DiskQueue {
     /// # Errors
     /// Those of the disk. Any part of the data may then be written.
     pub async fn write(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
-        self.write_all(file, at, data, false).await
+        self.write_all(&self.others, file, at, data, false).await
     }
 
-    /// As [`DiskQueue::write`], but the data then survives a power cut. It passes the requests that wait.
+    /// As [`DiskQueue::write`], but the data then survives a power cut.
     ///
     /// # Errors
     /// Those of the disk.
     pub async fn write_durable(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
-        self.write_all(file, at, data, true).await
+        self.write_all(&self.others, file, at, data, true).await
+    }
+
+    /// As [`DiskQueue::write_durable`], for a log, which writes one batch at a time. It passes the requests that wait.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn write_urgent(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
+        self.write_all(&self.urgent, file, at, data, true).await
     }
 
     /// Makes all writes to a file durable that have ended.
@@ -138,11 +147,12 @@ impl DiskQueue {
         let _permit = self.syncs.acquire().await;
         self.metrics.syncs.inc();
         self.admit(Access { kind: AccessKind::Sync, at: 0, bytes: 0 }).await?;
-        self.submit(file, 0, Operation::Sync).await.map(drop)
+        self.submit(&self.others, file, 0, Operation::Sync).await.map(drop)
     }
 
     async fn write_all(
         &self,
+        lane: &Lane,
         file: &Arc<File>,
         mut at: u64,
         mut rest: Bytes,
@@ -157,8 +167,9 @@ impl DiskQueue {
 
         while !rest.is_empty() {
             let bytes = self.admit(Access { kind: AccessKind::Write, at, bytes: rest.len() }).await?;
-            let (count, _) =
-                self.submit(file, at, Operation::Write { data: rest.slice(..bytes), is_durable }).await?;
+            let (count, _) = self
+                .submit(lane, file, at, Operation::Write { data: rest.slice(..bytes), is_durable })
+                .await?;
             if count == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
@@ -178,13 +189,12 @@ impl DiskQueue {
 
     async fn submit(
         &self,
+        lane: &Lane,
         file: &Arc<File>,
         at: u64,
         operation: Operation,
     ) -> io::Result<(usize, AlignedBuffer)> {
-        let is_urgent = matches!(operation, Operation::Write { is_durable: true, .. });
         let (done, outcome) = oneshot::channel();
-        let lane = if is_urgent { &self.urgent } else { &self.others };
         // A request that is not taken drops its sender.
         let _ = lane.send(Request { file: Arc::clone(file), at, operation, done });
 

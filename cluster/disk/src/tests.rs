@@ -32,7 +32,7 @@ fn more_requests_than_the_ring_holds_are_all_carried_out() {
         let write = async |block: usize| {
             let (at, bytes) = ((block * BLOCK) as u64, data.slice(block * BLOCK..(block + 1) * BLOCK));
             match block % 3 {
-                0 => queue.write_durable(&file, at, bytes).await,
+                0 => queue.write_urgent(&file, at, bytes).await,
                 _ => queue.write(&file, at, bytes).await,
             }
         };

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use checksum_cache::{ChecksumCache, PAGE_COST};
 use checksum_log::ChecksumLog;
 use flusher::{Barrier, Flusher, ROUND_BLOCKS, ROUND_CHECKSUMS, ROUND_PAGES};
-use futures_util::future::{join, join_all, try_join_all};
+use futures_util::future::{join, try_join_all};
 use rustix::io::Errno;
 use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
@@ -348,26 +348,25 @@ impl SlotIo {
         self.barrier(Vec::new(), Vec::new()).await
     }
 
-    /// Writes whole slots of one slab durably, past the write buffer. Nobody else may have a name for them. Their checksums are not set.
+    /// Writes neighbouring slots durably, past the write buffer. Nobody else may have a name for them. Their checksums are not set.
     ///
     /// # Errors
-    /// If there is no room, or the disk fails.
-    pub async fn write_slots(&self, slab: &Arc<Slab>, runs: &[(Slot, Bytes)]) -> Result<(), StoreError> {
-        let blocks = |(slot, data): &(Slot, Bytes)| (Address::new(*slot, 0), data.len() / BLOCK);
+    /// `Short`. `Io`, which also stops the server.
+    pub async fn write_slots(&self, slot: Slot, data: Bytes) -> Result<(), StoreError> {
+        let (first, count) = (Address::new(slot, 0), data.len() / BLOCK);
         // What an earlier owner has left in the buffer must not land on top.
-        if runs
-            .iter()
-            .map(blocks)
-            .any(|(first, count)| self.memory().buffer.within(first, count).next().is_some())
-        {
+        if self.memory().buffer.within(first, count).next().is_some() {
             self.flush().await?;
         }
 
-        let writes = runs.iter().map(|(slot, data)| self.write(slab, slab.data_at(*slot), data.clone()));
-        let written: Result<(), _> = join_all(writes).await.into_iter().collect();
-        runs.iter().map(blocks).for_each(|(first, count)| self.forget(first, count));
-        written?;
-        self.sync(Slot(slab.first)).await
+        let slab = self.slabs.find(slot).expect("a slab with names stays");
+        let written =
+            self.queue.write_durable(&self.slabs.file(&slab).await?, slab.data_at(slot), data).await;
+        self.forget(first, count);
+        match written.map_err(StoreError::from) {
+            Err(StoreError::Io(error)) => Err(self.fail(&slab, &error)),
+            written => written,
+        }
     }
 
     /// The number of chunks for which the checksums in memory would be enough.
@@ -495,20 +494,23 @@ impl SlotIo {
         Ok(())
     }
 
-    /// Syncs the slab of a slot. All copysets share the slabs, and the kernel reports a failure only once, so the server then stops.
+    /// Syncs the slab of a slot.
     async fn sync(&self, slot: Slot) -> Result<(), StoreError> {
         let Some(slab) = self.slabs.find(slot) else { return Ok(()) };
         let Some(syncing) = slab.begin_sync().await else { return Ok(()) };
         self.slabs.ensure_sound()?;
 
-        if let Err(error) = self.queue.sync(&self.slabs.file(&slab).await?).await {
-            let error = StoreError::Io(io::Error::other(format!("{error} path={}", slab.path().display())));
-            self.slabs.fail(&error);
-            self.progress.notify_waiters();
-            return Err(error);
-        }
+        self.queue.sync(&self.slabs.file(&slab).await?).await.map_err(|error| self.fail(&slab, &error))?;
         syncing.succeeded();
         Ok(())
+    }
+
+    /// Stops the server after a failed sync. All copysets share the slabs, and the kernel reports such a failure only once.
+    fn fail(&self, slab: &Slab, error: &io::Error) -> StoreError {
+        let error = StoreError::Io(io::Error::other(format!("{error} path={}", slab.path().display())));
+        self.slabs.fail(&error);
+        self.progress.notify_waiters();
+        error
     }
 
     fn measure(&self, memory: &Memory) {

@@ -221,6 +221,6 @@ impl DiskFile for DirectoryFile {
         bytes: AlignedBuffer,
         offset: u64,
     ) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(queue.write_durable(&self.file, offset, bytes.freeze()))
+        Box::pin(queue.write_urgent(&self.file, offset, bytes.freeze()))
     }
 }

@@ -15,7 +15,7 @@ use crate::command::{GroupId, LogCommand};
 
 /// Tasks that store data.
 pub(super) const TASKS: usize = 3;
-/// Bytes that a task stores at once, or one larger entry. One sync covers them.
+/// Bytes that a task stores at once, or one larger entry.
 const BYTES_AT_ONCE: usize = 4 << 20;
 
 /// The waiting records.

@@ -144,8 +144,7 @@ fn what_an_earlier_owner_has_buffered_does_not_land_on_a_large_write() {
     bench.until_a_round_has_begun();
     bench.put(0, 2);
 
-    let runs = [(bench.at.slot(), vec![3; 16 * BLOCK].into())];
-    let mut large = Box::pin(bench.running.io.write_slots(&bench.slab, &runs));
+    let mut large = Box::pin(bench.running.io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into()));
     assert!(large.as_mut().now_or_never().is_none());
     open.send_replace(true);
     wait(large).expect("writes");
@@ -216,6 +215,16 @@ fn a_failed_write_or_sync_stops_the_server_and_all_checkpoints() {
         }
         assert!(wait(bench.running.io.slabs.failed()).contains("Input/output error"));
         assert_eq!(bench.read(1).0, [1], "what was acknowledged is still served");
+    }
+}
+
+#[test]
+fn a_large_write_that_fails_stops_the_server_unless_it_lacks_space() {
+    for (errno, is_sound) in [(Errno::NOSPC, true), (Errno::IO, false)] {
+        let bench = Bench::new(move |_| ready(Err(errno.into())));
+        let io = &bench.running.io;
+        assert!(wait(io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into())).is_err());
+        assert_eq!(io.slabs.ensure_sound().is_ok(), is_sound);
     }
 }
 
