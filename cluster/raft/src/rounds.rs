@@ -29,7 +29,7 @@ const QUEUE: usize = 2048;
 /// A proposal of more bytes, or a round that has gathered four times as many, starts at once. Waiting would save
 /// nothing and delay large writes.
 const SMALL_BYTES: usize = 64 << 10;
-/// A round waits half as long again as the previous one took, within these limits. The timer is exact to a
+/// A round waits half as long again as its group's previous one took, within these limits. The timer is exact to a
 /// millisecond.
 const ROUND_WAIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(6);
 
@@ -55,27 +55,28 @@ pub(crate) struct Flight {
 struct Aboard {
     number: u64,
     proposals: usize,
-    /// When the first of them began.
-    since: Option<Instant>,
-    /// When the previous round ended or was given up, and how long it had taken.
-    previous: Option<(Instant, Duration)>,
 }
 
-impl Aboard {
-    fn end_round(&mut self) {
-        self.proposals = 0;
-        self.previous = self.since.take().map(|since| (Instant::now(), since.elapsed()));
+/// When the last small proposal of a group ended, and how long it had taken. Each group has its own, so that a slow
+/// one does not make the others wait longer.
+#[derive(Default)]
+struct Pace(Mutex<Option<(Instant, Duration)>>);
+
+impl Pace {
+    fn last(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
+        // A panic can not leave this half changed, because only assignments run under the lock.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn wait(&self) -> Duration {
-        let took = self.previous.map_or(Duration::ZERO, |(_, took)| took);
+        let took = self.last().map_or(Duration::ZERO, |(_, took)| took);
         (took * 3 / 2).clamp(*ROUND_WAIT.start(), *ROUND_WAIT.end())
     }
 
     /// Whether a round has just ended that was slow enough for the timer to measure a wait for its callers.
     fn follows_slow_round(&self) -> bool {
-        self.previous
-            .is_some_and(|(ended, took)| took >= *ROUND_WAIT.start() && ended.elapsed() < self.wait() / 2)
+        let last = *self.last();
+        last.is_some_and(|(ended, took)| took >= *ROUND_WAIT.start() && ended.elapsed() < self.wait() / 2)
     }
 }
 
@@ -83,26 +84,28 @@ impl Aboard {
 pub(crate) struct Seat {
     flight: Arc<Flight>,
     number: u64,
+    pace: Arc<Pace>,
+    since: Instant,
 }
 
 impl Seat {
-    fn take(flight: &Arc<Flight>) -> Seat {
+    fn take(flight: &Arc<Flight>, pace: &Arc<Pace>) -> Seat {
         let mut aboard = flight.aboard();
         aboard.proposals += 1;
-        aboard.since.get_or_insert_with(Instant::now);
-        Seat { flight: flight.clone(), number: aboard.number }
+        Seat { flight: flight.clone(), number: aboard.number, pace: pace.clone(), since: Instant::now() }
     }
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
+        *self.pace.last() = Some((Instant::now(), self.since.elapsed()));
+
         let mut aboard = self.flight.aboard();
         if aboard.number != self.number {
             return;
         }
         aboard.proposals -= 1;
         if aboard.proposals == 0 {
-            aboard.end_round();
             self.flight.landed.notify_waiters();
         }
     }
@@ -127,8 +130,7 @@ impl Flight {
     fn abandon(&self, number: u64) {
         let mut aboard = self.aboard();
         if aboard.number == number && aboard.proposals > 0 {
-            aboard.number += 1;
-            aboard.end_round();
+            *aboard = Aboard { number: number + 1, proposals: 0 };
             self.landed.notify_waiters();
         }
     }
@@ -153,7 +155,8 @@ async fn run(
     mut queue: mpsc::Receiver<Proposal>,
 ) {
     let (mut round, mut steady_rounds, mut expected) = (Vec::new(), 0, 0);
-    while gather(&mut round, &mut queue, &flight, expected).await {
+    let pace = Arc::<Pace>::default();
+    while gather(&mut round, &mut queue, &flight, &pace, expected).await {
         steady_rounds = if round.len() > 1 { steady_rounds + 1 } else { 0 };
         expected = if steady_rounds >= STEADY_ROUNDS { round.len() } else { 0 };
 
@@ -162,7 +165,7 @@ async fn run(
         while let Some(first) = proposals.next() {
             let mut proposal = bundled(first, &mut proposals);
             if proposal.command.is_bundle || proposal.command.bytes() <= SMALL_BYTES {
-                proposal.proposer.seat = Some(Seat::take(&flight));
+                proposal.proposer.seat = Some(Seat::take(&flight, &pace));
             }
             // The proposal enters openraft here. A replica that has stopped drops the proposer, and the callers
             // see that.
@@ -197,6 +200,7 @@ async fn gather(
     round: &mut Vec<Proposal>,
     queue: &mut mpsc::Receiver<Proposal>,
     flight: &Flight,
+    pace: &Pace,
     expected: usize,
 ) -> bool {
     if queue.recv_many(round, QUEUE).await == 0 {
@@ -205,7 +209,7 @@ async fn gather(
     // The proposals that arrived in the same read of a connection come from tasks that are ready to run by now.
     spline_wire::yield_to_ready().await;
 
-    let (before, mut has_landed) = (*flight.aboard(), false);
+    let (number, mut has_landed) = (flight.aboard().number, false);
     let waiting = async {
         let mut landed = std::pin::pin!(flight.landed());
         while has_room(round) && !has_landed {
@@ -217,15 +221,15 @@ async fn gather(
         }
 
         // Without this wait the callers would take turns in two small rounds.
-        if flight.aboard().follows_slow_round() {
+        if pace.follows_slow_round() {
             let wanted = (round.len() + expected) * 3 / 4;
             while round.len() < wanted && has_room(round) && queue.recv_many(round, QUEUE).await > 0 {}
         }
     };
 
     // One timer for both waits, because setting one costs two system calls.
-    if tokio::time::timeout(before.wait(), waiting).await.is_err() && !has_landed {
-        flight.abandon(before.number);
+    if tokio::time::timeout(pace.wait(), waiting).await.is_err() && !has_landed {
+        flight.abandon(number);
     }
     true
 }
@@ -254,17 +258,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_arrives_during_a_round_makes_up_the_next_one() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
-        let flight = Arc::<Flight>::default();
+        let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
         let mut round = Vec::new();
         let begun = Instant::now();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, 0).await);
+        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, Duration::ZERO), "nothing is under way: no wait");
 
-        let seats = [Seat::take(&flight), Seat::take(&flight)];
+        let seats = [Seat::take(&flight, &pace), Seat::take(&flight, &pace)];
         let mut next = Vec::new();
         {
-            let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &flight, 0));
+            let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &flight, &pace, 0));
             for _ in 0..3 {
                 sender.send(proposal(4096)).await.expect("there is room");
                 assert!(gathering.as_mut().now_or_never().is_none(), "the round before is under way");
@@ -277,17 +281,17 @@ mod tests {
         }
         assert_eq!((next.len(), begun.elapsed()), (3, Duration::ZERO));
         drop(sender);
-        assert!(!gather(&mut next, &mut queue, &flight, 0).await);
+        assert!(!gather(&mut next, &mut queue, &flight, &pace, 0).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_after_a_slow_round_the_next_one_waits_for_its_callers() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
-        let flight = Arc::<Flight>::default();
+        let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
         // How long the round before took, what has gathered and what is on its way; then the size of the round and its wait.
         let cases = [(0, 2, 9, 2, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 3), (100, 2, 0, 2, 6)];
         for (took, gathered, coming, size, waited) in cases {
-            let seat = Seat::take(&flight);
+            let seat = Seat::take(&flight, &pace);
             tokio::time::advance(Duration::from_millis(took)).await;
             drop(seat);
 
@@ -296,7 +300,7 @@ mod tests {
             let (mut round, begun) = (Vec::new(), Instant::now());
             send(gathered);
             {
-                let mut gathering = std::pin::pin!(gather(&mut round, &mut queue, &flight, 10));
+                let mut gathering = std::pin::pin!(gather(&mut round, &mut queue, &flight, &pace, 10));
                 // The first poll only yields.
                 let has_ended = (0..2).any(|_| gathering.as_mut().now_or_never().is_some());
                 send(coming);
@@ -333,15 +337,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_proposals_and_those_behind_a_stuck_group_do_not_wait_long() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
-        let flight = Arc::<Flight>::default();
-        let stuck = Seat::take(&flight);
+        let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
+        let stuck = Seat::take(&flight, &Arc::default());
         let (mut round, begun) = (Vec::new(), Instant::now());
         sender.send(proposal(1 << 20)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, 0).await);
+        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, Duration::ZERO));
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, 0).await);
+        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
         assert_eq!(round.len(), 1);
         let waited = begun.elapsed();
         assert!(waited <= 2 * *ROUND_WAIT.start(), "{waited:?}");
@@ -349,9 +353,9 @@ mod tests {
         // The stuck proposal is abandoned: no later round waits for it, and its end changes nothing.
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, 0).await);
+        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, waited));
-        let seat = Seat::take(&flight);
+        let seat = Seat::take(&flight, &pace);
         drop(stuck);
         assert_eq!(flight.aboard().proposals, 1);
         drop(seat);
