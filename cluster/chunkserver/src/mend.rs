@@ -11,7 +11,7 @@
 //! - meanwhile no part of the block was written here.
 //!
 //! The checksum is a second test. It is not known if the block was damaged when a part of it was written, or if its slab is
-//! missing.
+//! missing. If no peer passes that test but one has the very bytes that are here, it is the checksum that gets repaired.
 //!
 //! A map that snapshots keep is mended from the peer's map with the same key. Where another map of the chunk has the same bytes
 //! already, its slot is shared again, so that a lost slab comes back in the space that it had.
@@ -23,6 +23,7 @@ pub use hashes::Hashes;
 use crate::copyset::ServerState;
 use crate::state_machine::Shared;
 use crate::store::checksum::crc32c;
+use crate::store::chunk::Proof;
 use crate::store::map::{PARTS, parts_of};
 use crate::store::{Chunk, MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
@@ -270,24 +271,37 @@ impl Damage<'_> {
             .filter_map(|peer| Some((peer, server.caller(peer)?)))
             .map(|(peer, caller)| async move { (peer, self.fetch(&caller, begun, is_unknown).await) })
             .collect();
-        let mut why = Unmended::NoSource;
+        let (mut why, mut refused) = (Unmended::NoSource, Vec::new());
         while let Some((peer, answer)) = answers.next().await {
             match answer {
                 Ok((first, bytes)) => {
-                    let blocks = self.store(first, bytes, is_unknown).await?;
+                    let blocks = self.store(first, bytes.clone(), is_unknown).await?;
                     if blocks > 0 {
-                        self.shared.metrics.mended.inc_by(blocks as u64);
-                        let (copyset, chunk) = (self.shared.copyset, self.chunk.key());
-                        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were mended");
+                        self.report(blocks, peer);
                         return Ok(Ok(()));
                     }
+                    refused.push((peer, bytes));
                 }
                 Err(unmended) => why = why.max(unmended),
             }
         }
 
+        // A peer that lags may yet have bytes that match the checksum.
+        for (peer, bytes) in refused.into_iter().filter(|_| !is_unknown && why == Unmended::NoSource) {
+            if self.chunk.mend(block, &bytes, Proof::Bytes).await? {
+                self.report(1, peer);
+                return Ok(Ok(()));
+            }
+        }
+
         // A guest may have written or discarded it meanwhile.
         Ok(if self.chunk.verify(block..block + 1).await?.is_empty() { Ok(()) } else { Err(why) })
+    }
+
+    fn report(&self, blocks: usize, peer: NodeId) {
+        self.shared.metrics.mended.inc_by(blocks as u64);
+        let (copyset, chunk, block) = (self.shared.copyset, self.chunk.key(), self.block);
+        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were mended");
     }
 
     /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it `is_unknown`: the first block, and the bytes.
@@ -313,7 +327,7 @@ impl Damage<'_> {
     /// Writes what a peer has sent. Returns how many blocks were mended, or 0 if the damaged one is not among them.
     async fn store(&self, first: u32, bytes: Bytes, is_unknown: bool) -> Result<usize, StoreError> {
         if !is_unknown {
-            return self.chunk.mend(self.block, &bytes).await.map(usize::from);
+            return self.chunk.mend(self.block, &bytes, Proof::Checksum).await.map(usize::from);
         }
         let filled = fill_sharing(self.shared, &self.chunk, first, &bytes).await?;
         Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { filled.max(1) })

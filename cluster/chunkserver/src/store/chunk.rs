@@ -327,6 +327,15 @@ impl Chunk {
     }
 }
 
+/// What shows that a peer has sent the right bytes for a damaged block.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Proof {
+    /// They match the checksum here, so the damage is in the block.
+    Checksum,
+    /// The block here has the same, so the damage is in the checksum.
+    Bytes,
+}
+
 impl State {
     fn is_unknown(&self, block: u32, sum: u32) -> bool {
         self.map.has(block) && (sum == DAMAGED || self.doubtful.contains(&block))

@@ -6,6 +6,7 @@ use crate::server::Server;
 use crate::{alone, runtime, until};
 use bytes::Bytes;
 use spline_chunkserver::copyset::{Copyset, Outcome};
+use spline_chunkserver::store::chunk::Proof;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View};
 use spline_wire::layered::decode_changes;
@@ -182,7 +183,7 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_mended() {
                 store
                     .get(mended)
                     .expect("exists")
-                    .mend(block, &vec![1; BLOCK as usize].into())
+                    .mend(block, &vec![1; BLOCK as usize].into(), Proof::Checksum)
                     .await
                     .expect("mends")
             );

@@ -77,7 +77,7 @@ fn change_rate(cluster: &mut Cluster, server: usize, from: &str, to: &str) -> an
 
 /// A cluster with [`BLOCKS`] blocks in the volume `disk`, which were not used since its start and are in all checkpoints.
 fn at_rest() -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::start()?;
+    let mut cluster = Cluster::start()?.upgraded()?;
     cluster.create_volume("disk", "1G")?;
     let export = cluster.export("disk", false)?;
     let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
@@ -194,6 +194,22 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
 #[test]
 fn damage_and_lost_writes_are_found() {
     finds_damage_and_lost_writes().expect("all is found");
+}
+
+#[test]
+fn checksums_that_were_lost_with_their_log_are_repaired() -> anyhow::Result<()> {
+    let mut cluster = at_rest()?;
+    cluster.chunkservers[0].terminate(RECOVERY_LIMIT)?;
+    fs::remove_file(cluster.data_dir(0).join("pool/checksums"))?;
+    cluster.chunkservers[0].start()?;
+    cluster.spline(&["cluster", "status", "--wait", "1min"])?;
+
+    wait_until("a check without findings", RECOVERY_LIMIT, || {
+        Ok(cluster.spline(&["cluster", "scrub"]).ok())
+    })?;
+    let repaired = cluster.metric(0, "spline_chunkserver_blocks_mended")?;
+    ensure!(repaired == BLOCKS as f64, "repaired={repaired}");
+    Ok(())
 }
 
 #[test]

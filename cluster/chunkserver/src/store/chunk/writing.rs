@@ -4,7 +4,7 @@
 //! copy if anything else names the old one. Only then does it put its blocks into the write buffer and change the map. So a change that
 //! misses something has changed nothing. Must not know: which entry asked for the change.
 
-use super::{BLOCK, Chunk, Merge, State, blocks_of};
+use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
 use crate::store::history::Moment;
@@ -170,21 +170,27 @@ impl Chunk {
         Ok(())
     }
 
-    /// Writes a damaged block again, durably, with `bytes` of a replica that was in the same state as this one. Returns false if they do
-    /// not match its checksum, or if it was written since [`Chunk::watch`].
+    /// Writes a damaged block again, durably, with `bytes` of a replica that was in the same state as this one. Returns false if they
+    /// lack the `proof`, or if it was written since [`Chunk::watch`].
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn mend(&self, block: u32, bytes: &Bytes) -> Result<bool, StoreError> {
+    pub async fn mend(&self, block: u32, bytes: &Bytes, proof: Proof) -> Result<bool, StoreError> {
         let put = || {
             let state = self.exclusive();
             let Place::At(slot) = state.map.place(part_of(block)) else { return Ok(None) };
-            let sum = self.sums(&state.map, block..block + 1)?[0];
+            let (stored_sum, sum) =
+                (self.sums(&state.map, block..block + 1)?[0], checksum::of_block(self.id, block, bytes));
+            let is_same = |(_, stored): &(u32, Stored)| stored.bytes.as_ref() == Some(bytes);
+
             let fits = bytes.len() == BLOCK
                 && state.map.has(block)
-                && !state.is_unknown(block, sum)
+                && !state.is_unknown(block, stored_sum)
                 && !state.overlaid.contains(&block)
-                && checksum::of_block(self.id, block, bytes) == sum;
+                && match proof {
+                    Proof::Checksum => sum == stored_sum,
+                    Proof::Bytes => self.stored(&state.map, &(block..block + 1))?.iter().any(is_same),
+                };
             if fits {
                 self.io.put(Address::new(slot, block % PART_BLOCKS), bytes, &[sum]);
             }

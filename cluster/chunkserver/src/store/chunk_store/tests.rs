@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::store::Slabs;
+use crate::store::chunk::Proof;
 use crate::store::map::Start;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::slot_io::tests::{Running, wait};
@@ -69,7 +70,7 @@ impl Bench {
     }
 
     fn mend(&self, chunk: &Chunk, block: u32, bytes: &[u8]) -> bool {
-        wait(chunk.mend(block, &Bytes::copy_from_slice(bytes))).expect("the disk works")
+        wait(chunk.mend(block, &Bytes::copy_from_slice(bytes), Proof::Checksum)).expect("the disk works")
     }
 
     /// Changes a byte of a block on disk.
@@ -333,6 +334,8 @@ fn a_damaged_block_is_mended_by_the_right_bytes_only() {
         assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 1, &wrong));
     }
     assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 9, &[0; 4096]));
+    let chunk = bench.store.get(id()).expect("exists");
+    assert!(!wait(chunk.mend(1, &vec![8; 4096].into(), Proof::Bytes)).expect("the disk works"));
     assert!(bench.mend(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
     assert_eq!(read().expect("is sound"), vec![7; 16_384]);
 
