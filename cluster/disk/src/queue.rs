@@ -12,8 +12,8 @@ use std::{fmt, io};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Most syncs at once. Each occupies a thread, of the kernel or of the pool.
-pub(crate) const SYNCS: usize = 2;
+/// Most syncs at once. Each occupies a thread, of the kernel or of the pool, and the log's write needs one too at times.
+pub(crate) const SYNCS: usize = 1;
 
 /// What a request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -19,7 +19,7 @@ const DEPTH: usize = 60;
 /// Entries of the ring, and so most requests in flight with the urgent ones.
 const ENTRIES: usize = 64;
 /// Most threads that the kernel starts for syncs, and for writes that must change the file system's metadata.
-const KERNEL_WORKERS: u32 = crate::queue::SYNCS as u32;
+const KERNEL_WORKERS: u32 = crate::queue::SYNCS as u32 + 1;
 /// Pause while the kernel is short of memory.
 const PAUSE: Duration = Duration::from_millis(1);
 

@@ -29,6 +29,7 @@ use checksum_cache::{ChecksumCache, PAGE_COST};
 use checksum_log::ChecksumLog;
 use flusher::{Barrier, Flusher, ROUND_BLOCKS, ROUND_CHECKSUMS, ROUND_PAGES};
 use futures_util::future::{join, try_join_all};
+use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
@@ -99,7 +100,7 @@ struct Memory {
     sums: ChecksumCache,
     /// The checksums that were set since the last append to the checksum log, in order. `None` while there is no such log.
     unlogged: Option<Vec<(Address, u32)>>,
-    /// [`CHANGED_BYTES`], unless a test wants less.
+    /// [`CHANGED_BYTES`]. After a start it may be more for a while: the log also has the changes whose pages were written early.
     changed_bytes: usize,
     blocks: BlockCache,
     barriers: Vec<Barrier>,
@@ -116,7 +117,7 @@ impl Memory {
     fn has_room(&self) -> bool {
         self.buffer.len() < BUFFER_BLOCKS
             && self.unlogged() < UNLOGGED_MAX
-            && self.sums.changes().bytes() <= 2 * self.changed_bytes
+            && self.sums.changes().bytes() <= self.changed_bytes + self.changed_bytes.min(CHANGED_BYTES)
     }
 
     /// Whether pages should be written only to free memory.
@@ -157,9 +158,9 @@ impl SlotIo {
 
         let memory = Memory {
             buffer: WriteBuffer::default(),
+            changed_bytes: CHANGED_BYTES.max(sums.changes().bytes()),
             sums,
             unlogged: log.is_some().then(Vec::new),
-            changed_bytes: CHANGED_BYTES,
             blocks: BlockCache::default(),
             barriers: Vec::new(),
         };
@@ -348,6 +349,17 @@ impl SlotIo {
         self.barrier(Vec::new(), Vec::new()).await
     }
 
+    /// As [`SlotIo::flush`], with pages of checksums written early as when memory is short. For tests.
+    ///
+    /// # Errors
+    /// As [`SlotIo::persist`].
+    pub async fn flush_with_pages(&self) -> Result<(), StoreError> {
+        self.memory().changed_bytes = 0;
+        let flushed = self.flush().await;
+        self.memory().changed_bytes = CHANGED_BYTES;
+        flushed
+    }
+
     /// Writes neighbouring slots durably, past the write buffer. Nobody else may have a name for them. Their checksums are not set.
     ///
     /// # Errors
@@ -360,11 +372,15 @@ impl SlotIo {
         }
 
         let slab = self.slabs.find(slot).expect("a slab with names stays");
-        let written =
-            self.queue.write_durable(&self.slabs.file(&slab).await?, slab.data_at(slot), data).await;
+        let file = self.slabs.file(&slab).await?;
+        let written = self.queue.write_durable(&file, slab.data_at(slot), data).await;
         self.forget(first, count);
+
+        // Through the page cache, a lack of space may have cost an earlier write.
+        let is_direct = || fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::DIRECT));
         match written.map_err(StoreError::from) {
-            Err(StoreError::Io(error)) => Err(self.fail(&slab, &error)),
+            Err(StoreError::Short(shortage)) if is_direct() => Err(StoreError::Short(shortage)),
+            Err(error) => Err(self.fail(&slab, &error.into())),
             written => written,
         }
     }

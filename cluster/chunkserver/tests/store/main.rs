@@ -33,7 +33,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// neither unmount its disk nor lock its log again.
 fn alone() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    server::IS_BEFORE_CHECKSUM_LOG.store(false, std::sync::atomic::Ordering::Relaxed);
+    turn
 }
 
 /// Prints the seed. It repeats the choices of a test, but not the order in which threads reach the disk.

@@ -21,6 +21,7 @@ use spline_types::{ChunkserverId, ClusterLevel, CopysetId, Level, ReplicaId};
 use spline_wire::Identity;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 /// Two, because copysets share the log and the slabs, and take each other's slots.
@@ -51,10 +52,11 @@ pub(crate) fn open_disk(dir: &Path, queue: DiskQueue) -> (Arc<Disk>, Arc<Metrics
     (Disk::new(io, metrics.checksum_errors.clone(), ClusterLevel::default()), metrics)
 }
 
-/// `SPLINE_LEVEL=3` makes all tests do without the checksum log.
+/// Whether slabs are opened at the level before the checksum log. A log that exists is used all the same.
+pub(crate) static IS_BEFORE_CHECKSUM_LOG: AtomicBool = AtomicBool::new(false);
+
 fn slab_level() -> Level {
-    let level = |text: String| Level::new(text.parse().expect("SPLINE_LEVEL is a number"));
-    std::env::var("SPLINE_LEVEL").map_or(Level::newest(), level)
+    if IS_BEFORE_CHECKSUM_LOG.load(Ordering::Relaxed) { Level::SNAPSHOTS } else { Level::newest() }
 }
 
 /// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can not change.

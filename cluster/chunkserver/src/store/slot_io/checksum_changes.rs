@@ -5,6 +5,7 @@
 use super::address::PAGE_SUMS;
 use super::{Address, Page};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 /// A checksum with its number in the page.
 type Change = (u16, u32);
@@ -27,8 +28,10 @@ impl ChecksumChanges {
         self.count * CHANGE_COST + self.pages.len() * LIST_COST
     }
 
-    pub(super) fn pages(&self) -> impl Iterator<Item = Page> {
-        self.pages.keys().copied()
+    /// All pages that have changes, beginning with those after `last`.
+    pub(super) fn pages_after(&self, last: Page) -> impl Iterator<Item = Page> {
+        let later = self.pages.range((Bound::Excluded(last), Bound::Unbounded));
+        later.chain(self.pages.range(..=last)).map(|(page, _)| *page)
     }
 
     /// The number of changed checksums of a page.

@@ -100,6 +100,14 @@ impl ChecksumLog {
             (log.head, log.tail) = (last.sequence + 1, last.tail);
         }
         found.retain(|record| record.sequence >= log.tail);
+        let missing = (log.head - log.tail).saturating_sub(found.len() as u64);
+        if missing > 0 {
+            tracing::warn!(
+                missing,
+                "the checksum log lacks records; unless the power was cut, run: spline cluster scrub"
+            );
+        }
+
         for (at, sum) in found.into_iter().flat_map(|record| record.entries) {
             log.pages.insert(at.page());
             set(at, sum);
@@ -113,8 +121,8 @@ impl ChecksumLog {
 
     /// Returns the pages that must be durable in the tables before the next append. [`ChecksumLog::folded`] says when they are.
     ///
-    /// A fold ends before three quarters of the ring are in use. An append takes at most an eighth. So the one that announces the new tail
-    /// still fits in front of the old.
+    /// A fold lasts for an eighth of the ring. A restart begins it anew, but it ends before three quarters are in use. An append takes at
+    /// most an eighth. So the one that announces the new tail still fits in front of the old.
     pub(super) fn due_pages(&mut self) -> Vec<Page> {
         if self.fold.is_none() && self.head - self.tail >= self.records / 2 {
             let pages = std::mem::take(&mut self.pages);
@@ -122,7 +130,7 @@ impl ChecksumLog {
         }
         let Some(fold) = &mut self.fold else { return Vec::new() };
 
-        let end = self.tail + self.records / 4 * 3;
+        let end = (fold.until + self.records / 8).min(self.tail + self.records / 4 * 3);
         let may_stay =
             fold.pages_at_first * end.saturating_sub(self.head) / end.saturating_sub(fold.until).max(1);
         let due = fold.pages.len().saturating_sub(may_stay as usize);

@@ -7,7 +7,7 @@
 use super::address::PAGE_SUMS;
 use super::checksum_log::{ChecksumLog, RECORD_ENTRIES};
 use super::write_buffer::Round;
-use super::{Address, BLOCK, Page, SlotIo};
+use super::{Address, BLOCK, CHANGED_BYTES, Page, SlotIo};
 use crate::blocking::blocking;
 use crate::store::StoreError;
 use crate::store::checksum::DAMAGED;
@@ -32,6 +32,8 @@ const ROUND_WAIT: Duration = Duration::from_millis(100);
 const BATCH: usize = 48;
 /// A round appends to the checksum log from so many checksums on, although nobody waits for them. That keeps the steps of a fold small.
 const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
+/// By so much each round lowers the memory for changed checksums, while a start has left it too high.
+const CHANGED_STEP: usize = 4 << 10;
 /// Pause before the next attempt to make the checksum log.
 const CREATE_PAUSE: Duration = Duration::from_secs(60);
 /// Most pages of checksums that a round writes for one reason. The blocks that gather meanwhile wait for them.
@@ -55,11 +57,13 @@ pub(super) struct Flusher {
     /// Without it, checksums become durable in their pages.
     log: Option<ChecksumLog>,
     create_at: Instant,
+    /// The last page that was written early. Pages take turns, so that many changes gather for each.
+    last_early: Page,
 }
 
 impl Flusher {
     pub(super) fn new(io: Arc<SlotIo>, log: Option<ChecksumLog>) -> Self {
-        Self { io, log, create_at: Instant::now() }
+        Self { io, log, create_at: Instant::now(), last_early: Page::of(Slot(0)) }
     }
 
     /// Runs until the disk fails.
@@ -114,7 +118,7 @@ impl Flusher {
         if !pages.is_empty() || io.memory().unlogged() >= APPEND_CHECKSUMS {
             self.write_checksums(pages).await?;
         }
-        each(io, surplus(io), |page| write_page(io, page)).await?;
+        each(io, self.early_pages(), |page| write_page(io, page)).await?;
         each(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone()), |slot| io.sync(slot)).await?;
 
         io.measure(&io.memory());
@@ -149,12 +153,19 @@ impl Flusher {
         }
         Ok(BTreeSet::new())
     }
-}
 
-/// Returns pages to write so that changed checksums take less memory.
-fn surplus(io: &SlotIo) -> Vec<Page> {
-    let memory = io.memory();
-    memory.sums.changes().pages().take(if memory.has_surplus() { ROUND_PAGES } else { 0 }).collect()
+    /// Returns pages to write so that changed checksums take less memory.
+    fn early_pages(&mut self) -> Vec<Page> {
+        let mut memory = self.io.memory();
+        let count = if memory.has_surplus() { ROUND_PAGES } else { 0 };
+        let pages = Vec::from_iter(memory.sums.changes().pages_after(self.last_early).take(count));
+        self.last_early = pages.last().copied().unwrap_or(self.last_early);
+
+        if memory.changed_bytes > CHANGED_BYTES {
+            memory.changed_bytes = (memory.changed_bytes - CHANGED_STEP).max(CHANGED_BYTES);
+        }
+        pages
+    }
 }
 
 async fn until_due(io: &SlotIo) {

@@ -220,11 +220,13 @@ fn a_failed_write_or_sync_stops_the_server_and_all_checkpoints() {
 
 #[test]
 fn a_large_write_that_fails_stops_the_server_unless_it_lacks_space() {
-    for (errno, is_sound) in [(Errno::NOSPC, true), (Errno::IO, false)] {
+    for errno in [Errno::NOSPC, Errno::IO] {
         let bench = Bench::new(move |_| ready(Err(errno.into())));
         let io = &bench.running.io;
         assert!(wait(io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into())).is_err());
-        assert_eq!(io.slabs.ensure_sound().is_ok(), is_sound);
+
+        let flags = fcntl_getfl(io.slabs.open_file(&bench.slab).expect("opens")).expect("has flags");
+        assert_eq!(io.slabs.ensure_sound().is_ok(), errno == Errno::NOSPC && flags.contains(OFlags::DIRECT));
     }
 }
 

@@ -4,7 +4,7 @@ use crate::change::{Change, Entry, chunk, window, zeros};
 use crate::device::Device;
 use crate::model::Model;
 use crate::replica::{COPYSET, Replica};
-use crate::server::{COPYSETS, Server, reboot};
+use crate::server::{COPYSETS, IS_BEFORE_CHECKSUM_LOG, Server, reboot};
 use crate::volume::Volume;
 use crate::{alone, runtime, seeded, until};
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use spline_chunkserver::store::slot_io::Page;
 use spline_types::{CopysetId, Fault, Unavailable};
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 
 /// Each has a writer of its own.
@@ -69,11 +70,14 @@ fn allowed<T>(versions: &[Version<T>], point: usize) -> (usize, usize) {
 fn a_server_keeps_what_it_has_acknowledged() {
     let (_alone, mut rng) = (alone(), seeded());
     let (device, empty) = Device::new();
+    IS_BEFORE_CHECKSUM_LOG.store(true, Ordering::Relaxed);
     let create = |dir: &Path| runtime().block_on(async { Server::create(dir).await.stop().await });
     let new = (device.run(empty, create).1.latest, (vec![zeros(); CHUNKS], Volume::first()));
     let (mut next, mut runs, mut number) = (new.clone(), 0, 0);
     while number < cuts() {
         let (image, contents) = if runs % RUNS_OF_A_DISK == 0 { new.clone() } else { next.clone() };
+        // The level is raised after the first run on each filesystem.
+        IS_BEFORE_CHECKSUM_LOG.store(runs % RUNS_OF_A_DISK == 0, Ordering::Relaxed);
         runs += 1;
         // A run's choices must not depend on how long the recordings before it were.
         let mut rng = StdRng::from_rng(&mut rng);
@@ -148,7 +152,7 @@ async fn run(device: &Device, dir: &Path, (contents, mut volume): Contents, rng:
     (versions, volumes)
 }
 
-/// Has the flusher write its blocks now, and at times the checksums too, as it does when the cache is full.
+/// Has the flusher write its blocks now, and at times the checksums too: durably, or early to their pages.
 async fn write_back(shared: &Shared, rng: &mut StdRng) {
     let mut pages = BTreeSet::new();
     if rng.random_ratio(1, 3) {
@@ -157,7 +161,9 @@ async fn write_back(shared: &Shared, rng: &mut StdRng) {
         }
     }
     let io = &shared.store.disk().io;
-    io.persist(&pages).await.and(io.flush().await).expect("the disk works");
+    io.persist(&pages).await.expect("the disk works");
+    let flushed = if rng.random_ratio(1, 4) { io.flush_with_pages().await } else { io.flush().await };
+    flushed.expect("the disk works");
 }
 
 async fn submit(server: &Server, id: CopysetId, Entry { command, payload, answer }: Entry) {
@@ -205,10 +211,12 @@ async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Co
 fn a_follower_keeps_what_it_has_acknowledged() {
     let (_alone, mut rng) = (alone(), seeded());
     let (device, empty) = Device::new();
+    IS_BEFORE_CHECKSUM_LOG.store(true, Ordering::Relaxed);
     let new = device.run(empty, Replica::create).1.latest;
     let (cuts, mut number) = (cuts().div_ceil(5), 0);
     while number < cuts {
         let mut rng = StdRng::from_rng(&mut rng);
+        IS_BEFORE_CHECKSUM_LOG.store(number / CUTS_OF_A_RUN % 4 == 1, Ordering::Relaxed);
         let peers = [(); 2].map(|()| Replica::directory());
         // Points, each with the last entry that was acknowledged by then, and the last one that had reached the slots.
         let mut promises = vec![(0, 0, 0)];

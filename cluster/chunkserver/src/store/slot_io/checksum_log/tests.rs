@@ -68,5 +68,5 @@ fn a_fold_is_spread_over_many_appends() {
         due
     };
     let due = Vec::from_iter(std::iter::repeat_with(&mut step).take(60));
-    assert_eq!(due, [vec![0; 33], vec![10; 16], vec![0; 11]].concat());
+    assert_eq!(due, [vec![0; 33], vec![20; 8], vec![0; 19]].concat());
 }
