@@ -81,6 +81,8 @@ fn drain(config: &'static str, guests: &[Workload], span: u64, watched: Duration
     floor::uncache(cluster.dir())?;
     // In the old one's zone, so that it gets those replicas and no others.
     cluster.add_chunkserver_in(1, config)?;
+    // Its room is known only from its first heartbeat on.
+    cluster.wait_until_told()?;
     let begun = Instant::now();
     let during = beside(guests, &export, span, || {
         cluster.spline(&["cluster", "drain", &old, "--wait", "10m"]).map(drop)
