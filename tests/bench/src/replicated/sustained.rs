@@ -7,6 +7,9 @@ use crate::{counters, fio, report};
 use spline_harness::tool::Tool;
 use std::time::Duration;
 
+/// The fill leaves slots that the log still names, and the first write to each is copy-on-write.
+const WARM_UP_SECONDS: usize = 2;
+
 /// Returns a section of the report.
 ///
 /// # Errors
@@ -40,11 +43,12 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
 
     let mean = seconds.iter().sum::<f64>() / seconds.len() as f64;
     Ok(format!(
-        "\n## Sustained writes\n\n{} for {} s.\n\n| IOPS | slowest second / mean | threads of a chunkserver: median | most | its memory, MiB | \
-         page cache of all slabs and logs, KiB |\n|---:|---:|---:|---:|---:|---:|\n| {mean:.0} | {:.2} | {} | {} | {:.0} | {cached_kib} |\n",
+        "\n## Sustained writes\n\n{} for {} s.\n\n| IOPS | slowest second / mean | without the first {WARM_UP_SECONDS} s | threads of a chunkserver: median | most | its memory, MiB | \
+         page cache of all slabs and logs, KiB |\n|---:|---:|---:|---:|---:|---:|---:|\n| {mean:.0} | {:.2} | {:.2} | {} | {} | {:.0} | {cached_kib} |\n",
         SMALL_WRITES.name,
         run.seconds,
         report::percentile(&seconds, 0.0) / mean,
+        report::percentile(seconds.get(WARM_UP_SECONDS..).unwrap_or(&seconds), 0.0) / mean,
         report::median(&threads),
         report::percentile(&threads, 1.0),
         report::percentile(&of_each("VmHWM")?, 1.0) / 1024.0,
