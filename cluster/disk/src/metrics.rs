@@ -3,6 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use std::sync::atomic::AtomicU64;
 
 #[derive(Default, Debug)]
 pub(crate) struct Metrics {
@@ -14,6 +15,8 @@ pub(crate) struct Metrics {
     pub(crate) errors: Counter,
     pub(crate) submissions: Counter,
     pub(crate) io_uring: Gauge,
+    pub(crate) service_seconds: Gauge<f64, AtomicU64>,
+    pub(crate) silent_seconds: Gauge<f64, AtomicU64>,
 }
 
 impl Metrics {
@@ -27,5 +30,15 @@ impl Metrics {
         registry.register("errors", "reads, writes and syncs that failed", self.errors.clone());
         registry.register("submissions", "system calls that submitted requests", self.submissions.clone());
         registry.register("io_uring", "1 with io_uring, 0 with a pool of threads", self.io_uring.clone());
+        registry.register(
+            "service_seconds",
+            "busy time for each request, in the last second",
+            self.service_seconds.clone(),
+        );
+        registry.register(
+            "silent_seconds",
+            "for how long requests have waited without one ending",
+            self.silent_seconds.clone(),
+        );
     }
 }

@@ -2,12 +2,14 @@
 
 use crate::metrics::Metrics;
 use crate::request::{Operation, Request, Waiting};
+use crate::timing::{DiskSpeed, Ticket, Timing};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use std::fs::File;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -50,7 +52,21 @@ pub struct DiskQueue {
     syncs: Arc<Semaphore>,
     runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
+    timing: Arc<Mutex<Timing>>,
     faults: Option<Arc<Faults>>,
+}
+
+/// Times a request until it is dropped.
+pub(crate) struct Timed(Arc<Mutex<Timing>>, Ticket);
+
+impl Drop for Timed {
+    fn drop(&mut self) {
+        lock(&self.0).end(self.1, Instant::now());
+    }
+}
+
+fn lock(timing: &Mutex<Timing>) -> MutexGuard<'_, Timing> {
+    timing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for DiskQueue {
@@ -69,6 +85,7 @@ impl DiskQueue {
             syncs: Arc::new(Semaphore::new(SYNCS)),
             runtime,
             metrics: Arc::default(),
+            timing: Arc::new(Mutex::new(Timing::new(Instant::now()))),
             faults: None,
         };
         (queue, Waiting { urgent: urgent_waiting, others: others_waiting })
@@ -88,6 +105,18 @@ impl DiskQueue {
         &self.runtime
     }
 
+    /// How fast the disk is. Reads and writes are overdue from the age `limit` on. Does not wait for the disk or the IO thread.
+    pub fn speed(&self, limit: Duration) -> DiskSpeed {
+        let speed = lock(&self.timing).speed(limit, Instant::now());
+        self.metrics.service_seconds.set(speed.recent.as_secs_f64());
+        self.metrics.silent_seconds.set(speed.silent_for.as_secs_f64());
+        speed
+    }
+
+    pub(crate) fn is_unwritten_for(&self, time: Duration) -> bool {
+        lock(&self.timing).is_unwritten_for(time, Instant::now())
+    }
+
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         self.metrics.register(registry);
@@ -103,10 +132,12 @@ impl DiskQueue {
         while into.as_ref().len() < bytes {
             let done = into.as_ref().len();
             let at = at + done as u64;
-            let bytes = self.admit(Access { kind: AccessKind::Read, at, bytes: bytes - done }).await?;
+            let (bytes, timed) =
+                self.admit(Access { kind: AccessKind::Read, at, bytes: bytes - done }).await?;
 
             let count;
-            (count, into) = self.submit(&self.others, file, at, Operation::Read { into, bytes }).await?;
+            (count, into) =
+                self.submit(&self.others, file, at, Operation::Read { into, bytes }, timed).await?;
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -146,8 +177,8 @@ impl DiskQueue {
     pub async fn sync(&self, file: &Arc<File>) -> io::Result<()> {
         let _permit = self.syncs.acquire().await;
         self.metrics.syncs.inc();
-        self.admit(Access { kind: AccessKind::Sync, at: 0, bytes: 0 }).await?;
-        self.submit(&self.others, file, 0, Operation::Sync).await.map(drop)
+        let (_, timed) = self.admit(Access { kind: AccessKind::Sync, at: 0, bytes: 0 }).await?;
+        self.submit(&self.others, file, 0, Operation::Sync, timed).await.map(drop)
     }
 
     async fn write_all(
@@ -166,9 +197,10 @@ impl DiskQueue {
         }
 
         while !rest.is_empty() {
-            let bytes = self.admit(Access { kind: AccessKind::Write, at, bytes: rest.len() }).await?;
+            let (bytes, timed) =
+                self.admit(Access { kind: AccessKind::Write, at, bytes: rest.len() }).await?;
             let (count, _) = self
-                .submit(lane, file, at, Operation::Write { data: rest.slice(..bytes), is_durable })
+                .submit(lane, file, at, Operation::Write { data: rest.slice(..bytes), is_durable }, timed)
                 .await?;
             if count == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -180,10 +212,12 @@ impl DiskQueue {
         Ok(())
     }
 
-    async fn admit(&self, access: Access) -> io::Result<usize> {
+    async fn admit(&self, access: Access) -> io::Result<(usize, Timed)> {
+        let ticket = lock(&self.timing).begin(access.kind, access.bytes, Instant::now());
+        let timed = Timed(Arc::clone(&self.timing), ticket);
         match &self.faults {
-            Some(faults) => faults(access).await.map(|bytes| bytes.min(access.bytes)),
-            None => Ok(access.bytes),
+            Some(faults) => Ok((faults(access).await?.min(access.bytes), timed)),
+            None => Ok((access.bytes, timed)),
         }
     }
 
@@ -193,10 +227,11 @@ impl DiskQueue {
         file: &Arc<File>,
         at: u64,
         operation: Operation,
+        _timed: Timed,
     ) -> io::Result<(usize, AlignedBuffer)> {
         let (done, outcome) = oneshot::channel();
         // A request that is not taken drops its sender.
-        let _ = lane.send(Request { file: Arc::clone(file), at, operation, done });
+        let _ = lane.send(Request { file: Arc::clone(file), at, operation, done, _timed });
 
         let (result, buffer) = outcome.await.map_err(|_| io::Error::other("the IO thread has stopped"))?;
         self.metrics.errors.inc_by(result.is_err().into());

@@ -1,6 +1,7 @@
 //! One request to the disk. It owns its file and its memory, so a caller that stops waiting does no harm.
 
 use crate::AlignedBuffer;
+use crate::queue::Timed;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;
@@ -26,6 +27,7 @@ pub(crate) struct Request {
     pub(crate) operation: Operation,
     /// Gets the bytes transferred, and the buffer of a read.
     pub(crate) done: oneshot::Sender<(io::Result<usize>, AlignedBuffer)>,
+    pub(crate) _timed: Timed,
 }
 
 /// The requests that wait for an engine. Each has a caller that waits for it, and the callers have limits (`bounded`).

@@ -1,0 +1,235 @@
+//! How fast the disk is, including the requests that have not ended. Pure: callers pass the time.
+//!
+//! The measure is the *service time*: the time in which the disk had work, divided by the work that it did. Latency grows with the
+//! length of the queue, so it would make a busy disk look sick. The service time does not.
+
+use crate::AccessKind;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A request counts once more for each so many bytes. A rotating disk seeks in the time in which it transfers several times as many.
+const BYTES_PER_UNIT: usize = 128 << 10;
+/// The shortest time over which a service time is taken.
+const PERIOD: Duration = Duration::from_secs(1);
+/// A request that others pass is blamed on so many of them at most. One that is stuck alone then shows after some seconds.
+const PASSED_MAX: u64 = 1024;
+/// The usual service time follows the periods so slowly.
+const USUAL_PERIODS: u32 = 64;
+/// A busy period that is so many times slower than usual is not learned from.
+const OUTLIER: u32 = 4;
+/// The first period counts as no slower than a healthy rotating disk.
+const USUAL_MAX: Duration = Duration::from_millis(10);
+
+/// A healthy disk under load may take so long for a sync, while reads and writes go on.
+const SYNC_GRACE: Duration = Duration::from_secs(60);
+
+/// The speed of a disk at one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpeed {
+    /// The service time of the last period; the usual one if the disk had no work in it.
+    pub recent: Duration,
+    /// Whether it had work for a third of that period. A few requests prove little.
+    pub is_busy: bool,
+    /// The service time of the last minutes in which it was healthy.
+    pub usual: Duration,
+    /// The service time since the oldest read or write began that has not ended; zero if there is none.
+    pub current: Duration,
+    /// As `current`, for requests that are overdue.
+    pub overdue: Duration,
+    /// For how long reads or writes have waited without one of their kind ending, or syncs beyond a minute.
+    pub silent_for: Duration,
+}
+
+/// A request that has not ended.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticket {
+    kind: AccessKind,
+    number: u64,
+    units: u64,
+}
+
+/// The requests of one kind.
+#[derive(Default)]
+struct Requests {
+    /// When each began, and `done` at that time.
+    pending: BTreeMap<u64, (Instant, u64)>,
+    /// Units of work that have ended.
+    done: u64,
+    last_end: Option<Instant>,
+}
+
+impl Requests {
+    /// The age of the oldest one, and the service time since it began.
+    fn oldest(&self, now: Instant) -> Option<(Duration, Duration)> {
+        let (_, (since, done)) = self.pending.first_key_value()?;
+        let age = now.saturating_duration_since(*since);
+        Some((age, age / (self.done - done + 1).min(PASSED_MAX) as u32))
+    }
+
+    fn silent_for(&self, now: Instant) -> Duration {
+        let since = self.pending.first_key_value().map(|(_, (since, _))| *since);
+        since.map_or(Duration::ZERO, |since| {
+            now.saturating_duration_since(since.max(self.last_end.unwrap_or(since)))
+        })
+    }
+}
+
+/// Times the requests of one disk. Syncs count only for `silent_for`: no guest waits for one.
+pub(crate) struct Timing {
+    /// By [`AccessKind`].
+    kinds: [Requests; 3],
+    next: u64,
+    /// The period under way: its start, the time in which reads or writes were pending until `counted`, and the units that ended.
+    period_since: Instant,
+    counted: Instant,
+    busy: Duration,
+    units: u64,
+    /// The service time of the last period, and whether the disk was busy in it.
+    recent: Option<(Duration, bool)>,
+    usual: Option<Duration>,
+}
+
+impl Timing {
+    pub(crate) fn new(now: Instant) -> Self {
+        let (kinds, next, busy, units, recent, usual) = Default::default();
+        Self { kinds, next, period_since: now, counted: now, busy, units, recent, usual }
+    }
+
+    pub(crate) fn begin(&mut self, kind: AccessKind, bytes: usize, now: Instant) -> Ticket {
+        self.count_until(now);
+        self.next += 1;
+        let requests = &mut self.kinds[kind as usize];
+        requests.pending.insert(self.next, (now, requests.done));
+        Ticket { kind, number: self.next, units: 1 + (bytes / BYTES_PER_UNIT) as u64 }
+    }
+
+    pub(crate) fn end(&mut self, Ticket { kind, number, units }: Ticket, now: Instant) {
+        self.count_until(now);
+        let requests = &mut self.kinds[kind as usize];
+        requests.pending.remove(&number);
+        requests.done += units;
+        requests.last_end = Some(now);
+        self.units += if kind == AccessKind::Sync { 0 } else { units };
+    }
+
+    /// Whether no write is pending, and none has ended for `time`.
+    pub(crate) fn is_unwritten_for(&self, time: Duration, now: Instant) -> bool {
+        let writes = &self.kinds[AccessKind::Write as usize];
+        writes.pending.is_empty() && writes.last_end.is_none_or(|end| now >= end + time)
+    }
+
+    /// The speed now. Requests are overdue from the age `limit` on. Periods end only in this call.
+    pub(crate) fn speed(&mut self, limit: Duration, now: Instant) -> DiskSpeed {
+        self.count_until(now);
+        if now >= self.period_since + PERIOD {
+            self.end_period(now);
+        }
+
+        let oldest = || self.transfers().iter().filter_map(|requests| requests.oldest(now));
+        let worst = |limit| oldest().filter(|(age, _)| *age >= limit).map(|(_, time)| time).max();
+        let usual = self.usual.unwrap_or_default();
+        let (recent, is_busy) = self.recent.unwrap_or((usual, false));
+        let of_syncs = self.kinds[AccessKind::Sync as usize].silent_for(now).saturating_sub(SYNC_GRACE);
+        DiskSpeed {
+            recent,
+            is_busy,
+            usual,
+            current: worst(Duration::ZERO).unwrap_or_default(),
+            overdue: worst(limit).unwrap_or_default(),
+            silent_for: self
+                .transfers()
+                .iter()
+                .map(|requests| requests.silent_for(now))
+                .fold(of_syncs, Duration::max),
+        }
+    }
+
+    /// The reads and the writes.
+    fn transfers(&self) -> &[Requests] {
+        &self.kinds[..AccessKind::Sync as usize]
+    }
+
+    fn count_until(&mut self, now: Instant) {
+        if self.transfers().iter().any(|requests| !requests.pending.is_empty()) {
+            self.busy += now.saturating_duration_since(self.counted);
+        }
+        self.counted = self.counted.max(now);
+    }
+
+    fn end_period(&mut self, now: Instant) {
+        let length = now - std::mem::replace(&mut self.period_since, now);
+        let (busy, units) = (std::mem::take(&mut self.busy), std::mem::take(&mut self.units));
+        let (time, is_busy) = (busy.div_f64(units.max(1) as f64), 3 * busy >= length);
+        self.recent = (!busy.is_zero()).then_some((time, is_busy));
+
+        self.usual = match self.usual {
+            usual if units == 0 => usual,
+            None => Some(time.min(USUAL_MAX)),
+            Some(usual) if is_busy && time > OUTLIER * usual => Some(usual),
+            Some(usual) => Some((usual * (USUAL_PERIODS - 1) + time) / USUAL_PERIODS),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::VecDeque;
+
+    const MS: Duration = Duration::from_millis(1);
+    const LIMIT: Duration = Duration::from_millis(400);
+
+    /// A disk that ends one of `depth` reads in each `time`, for two seconds.
+    fn serve(timing: &mut Timing, now: &mut Instant, depth: usize, time: Duration) -> DiskSpeed {
+        let mut queue = VecDeque::from_iter((0..depth).map(|_| timing.begin(AccessKind::Read, 4096, *now)));
+        for _ in 0..2000 / time.as_millis() {
+            *now += time;
+            timing.end(queue.pop_front().expect("is full"), *now);
+            queue.push_back(timing.begin(AccessKind::Read, 4096, *now));
+        }
+        let speed = timing.speed(LIMIT, *now);
+        queue.into_iter().for_each(|ticket| timing.end(ticket, *now));
+        timing.units = 0;
+        speed
+    }
+
+    #[test]
+    fn a_long_queue_does_not_make_a_disk_slow() {
+        let mut now = Instant::now();
+        let speed = serve(&mut Timing::new(now), &mut now, 200, 8 * MS);
+        assert_eq!((speed.recent, speed.usual, speed.silent_for), (8 * MS, 8 * MS, Duration::ZERO));
+        assert!((7 * MS..=8 * MS).contains(&speed.overdue), "{speed:?}");
+    }
+
+    #[test]
+    fn a_disk_that_crawls_does_not_become_its_own_measure() {
+        let mut now = Instant::now();
+        let mut timing = Timing::new(now);
+        serve(&mut timing, &mut now, 1, MS);
+        let speed = (0..500).map(|_| serve(&mut timing, &mut now, 1, 100 * MS)).last().expect("has run");
+        assert_eq!((speed.recent, speed.is_busy, speed.usual), (100 * MS, true, MS));
+    }
+
+    #[test]
+    fn a_write_that_hangs_shows_although_reads_are_served() {
+        let mut now = Instant::now();
+        let mut timing = Timing::new(now);
+        let write = timing.begin(AccessKind::Write, 512, now);
+        assert_eq!(timing.speed(LIMIT, now + LIMIT - MS).overdue, Duration::ZERO);
+        let speed = serve(&mut timing, &mut now, 1, MS);
+        assert_eq!((speed.overdue, speed.silent_for), (2000 * MS, 2000 * MS));
+
+        timing.end(write, now);
+        let speed = timing.speed(LIMIT, now);
+        assert_eq!((speed.overdue, speed.silent_for), (Duration::ZERO, Duration::ZERO));
+    }
+
+    #[test]
+    fn a_long_sync_is_not_overdue() {
+        let now = Instant::now();
+        let mut timing = Timing::new(now);
+        timing.begin(AccessKind::Sync, 0, now);
+        let speed = timing.speed(LIMIT, now + SYNC_GRACE + 3000 * MS);
+        assert_eq!(speed, DiskSpeed { silent_for: 3000 * MS, ..DiskSpeed::default() });
+    }
+}
