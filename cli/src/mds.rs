@@ -198,6 +198,8 @@ pub struct Chunkserver {
     pub host: String,
     /// `up`, `down` or `gone`.
     pub state: String,
+    /// `ok`, or why it should lead nothing: `slow_disk`, `hanging_disk` or `bad_network`. Empty if that is not reported.
+    pub health: String,
     /// Milliseconds since it last reported.
     pub last_heartbeat_ms: u64,
     /// Bytes it may use.
@@ -644,6 +646,7 @@ fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
         zone: pb.zone,
         host: pb.host,
         state: pb.state,
+        health: pb.health,
         last_heartbeat_ms: pb.last_heartbeat_ms,
         capacity_bytes: pb.capacity_bytes,
         used_bytes: pb.used_bytes,

@@ -53,8 +53,8 @@ use crate::config::Config;
 use bytes::Bytes;
 use cluster::Cluster;
 use futures_util::future::BoxFuture;
+use spline_client::ClusterClient;
 use spline_link::{Identity, Loan};
-use spline_rpc::leader::Leader;
 use spline_types::{
     BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, OnUnavailable, VolumeLimits,
     VolumeName,
@@ -337,8 +337,8 @@ pub(crate) trait Opener: Send + Sync + 'static {
         None
     }
 
-    /// The way to the cluster's metadata servers; `None` if none is configured.
-    fn metadata_leader(&self) -> Option<Arc<Leader>> {
+    /// The client of the cluster; `None` if no metadata server is configured.
+    fn cluster_client(&self) -> Option<ClusterClient> {
         None
     }
 
@@ -475,8 +475,8 @@ impl Opener for Engines {
         self.cluster.as_ref()?.id()
     }
 
-    fn metadata_leader(&self) -> Option<Arc<Leader>> {
-        self.cluster.as_ref().map(Cluster::metadata_leader)
+    fn cluster_client(&self) -> Option<ClusterClient> {
+        self.cluster.as_ref().map(Cluster::client)
     }
 
     fn leave_cluster(&self) {

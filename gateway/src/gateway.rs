@@ -10,7 +10,7 @@ use crate::link::Links;
 use crate::listener::Listener;
 use crate::metrics::{self, Metrics};
 use crate::registry::{Registry, SessionLimits};
-use crate::service::{Admin, Service, activity, serve_people, take_from_parent};
+use crate::service::{Admin, Service, activity, serve_people, take_from_parent, waits};
 use crate::upgrade::{
     Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets, stop_successor,
 };
@@ -137,7 +137,9 @@ impl Parts {
         }
         let link_path = listener.path().to_owned();
         let mut at_socket = guard.clone();
-        if let Some(mds) = registry.engines().metadata_leader() {
+        if let Some(client) = registry.engines().cluster_client() {
+            let mds = client.metadata_leader();
+            servers.spawn(gone.clone().run_until_cancelled_owned(waits::report(id.clone(), client)));
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());

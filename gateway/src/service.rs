@@ -4,6 +4,7 @@
 //! users of this host. [`spline_rpc::guard`] decides which caller may do what. The socket also passes calls on to the metadata servers.
 
 pub(crate) mod activity;
+pub(crate) mod waits;
 
 use crate::engine::OpenError;
 use crate::registry::Registry;

@@ -161,7 +161,8 @@ fn state(server: &Chunkserver) -> String {
     let plain =
         (server.state != "up" || (drain.is_none() && maintenance.is_none())).then(|| server.state.clone());
     let lagging = (server.lagging > 0).then(|| "catching up".to_owned());
-    let parts = [plain, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
+    let health = (!matches!(server.health.as_str(), "" | "ok")).then(|| server.health.replace('_', " "));
+    let parts = [plain, health, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
@@ -310,6 +311,9 @@ mod tests {
         );
         (server.state, server.copysets, server.maintenance_left_ms) = ("down".into(), 0, 1_799_000);
         assert_eq!(state(&server), "down, drained, maintenance, 30 min left");
+        let hanging =
+            Chunkserver { state: "up".into(), health: "hanging_disk".into(), ..Chunkserver::default() };
+        assert_eq!(state(&hanging), "up, hanging disk");
     }
 
     #[test]

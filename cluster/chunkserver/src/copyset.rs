@@ -170,6 +170,11 @@ impl Copyset {
         if !fits(&command, payload.len()) {
             return Err(Fault::Invalid(Invalid::Flags));
         }
+        // Before anything that may wait for the disk, or for what requests hold that wait for it.
+        if command.op != ChunkOp::Peek && self.group.is_withdrawn() {
+            return Err(Fault::Unavailable(Unavailable::NotLeader));
+        }
+
         let overloaded = |_| Fault::Unavailable(Unavailable::Overloaded);
         let _turn = self.inflight.try_acquire().map_err(overloaded)?;
         let carried = if matches!(command.op, ChunkOp::Read | ChunkOp::Peek) {

@@ -303,6 +303,11 @@ impl Copysets {
         &self.host
     }
 
+    /// The state that all copysets share.
+    pub fn server(&self) -> &ServerState {
+        &self.server
+    }
+
     async fn start(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<Arc<Copyset>> {
         let dir = self.path(id, replica);
         if !dir.join(FILE_NAME).exists() {

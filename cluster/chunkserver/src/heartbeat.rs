@@ -121,6 +121,14 @@ struct Memory {
     changed: Arc<Notify>,
 }
 
+impl Memory {
+    /// A copy of what a report needs, now that a heartbeat was answered.
+    fn known(&self) -> Self {
+        let (absent, unit) = (self.absent.clone(), self.unit.clone());
+        Self { absent, unit, digests: self.digests, was_answered: true, ..Self::default() }
+    }
+}
+
 impl Heartbeat {
     /// Sends heartbeats until `stop`.
     pub async fn run(self, mut mds: MdsClient) {
@@ -140,7 +148,13 @@ impl Heartbeat {
                             tracing::info!("metadata server answers again");
                         }
                         interval = orders.interval.clamp(*INTERVAL.start(), *INTERVAL.end());
-                        self.carry_out(&mut memory, orders, mds.seen()).await;
+                        self.take_health(&orders);
+                        let (known, seen) = (memory.known(), mds.seen());
+                        tokio::select! {
+                            biased;
+                            () = self.carry_out(&mut memory, orders, seen) => {}
+                            () = self.keep_reporting(&mut mds, &known, started, interval) => return,
+                        }
                         interval
                     }
                     Err(error) => {
@@ -162,6 +176,31 @@ impl Heartbeat {
                 () = memory.changed.notified() => tokio::time::sleep(*INTERVAL.start()).await,
             }
         }
+    }
+
+    /// Reports until `stop`, while orders wait for the disk. Other orders are ignored; they are repeated.
+    async fn keep_reporting(
+        &self,
+        mds: &mut MdsClient,
+        known: &Memory,
+        started: Instant,
+        interval: Duration,
+    ) {
+        let reporting = async {
+            loop {
+                tokio::time::sleep(interval).await;
+                match mds.heartbeat(self.report(known, started.elapsed())).await {
+                    Ok(orders) => self.take_health(&orders),
+                    Err(_) => _ = self.metrics.heartbeat_failures.inc(),
+                }
+            }
+        };
+        self.stop.run_until_cancelled(reporting).await;
+    }
+
+    fn take_health(&self, orders: &Orders) {
+        self.copysets.host().set_thresholds(orders.thresholds);
+        self.copysets.host().set_demoted(orders.is_demoted);
     }
 
     fn tell(&self, error: &MdsError) {
@@ -214,6 +253,8 @@ impl Heartbeat {
             is_first: !memory.was_answered,
             running,
             unit: memory.unit.clone(),
+            speed: self.copysets.host().disk_speed(),
+            symptom: self.copysets.host().symptom(),
             capacity: usage.capacity,
             used: usage.used,
             full,

@@ -5,7 +5,7 @@
 //!
 //! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`rights`] → [`copysets`] →
 //! [`copyset`] (early refusal, proposals, leased reads, [`mend`], [`successor`]) → [`command`] (the logged
-//! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`identity`],
+//! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`relay`], [`identity`],
 //! [`takeover`], [`scrub`], [`witness`], [`activity`], [`watchdog`], [`config`], [`metrics`].
 //!
 //! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts the server.
@@ -24,6 +24,7 @@ pub mod memory;
 pub mod mend;
 pub mod metrics;
 pub mod open_files;
+pub mod relay;
 pub mod rights;
 pub mod scrub;
 pub mod service;
@@ -50,7 +51,7 @@ use metrics::Metrics;
 use prometheus_client::registry::Registry;
 use scrub::Scrub;
 use service::Service;
-use spline_disk::{DiskQueue, Engine, IoThread};
+use spline_disk::{DiskQueue, Engine, IoThread, Probe};
 use spline_raft::wal::WalError;
 use spline_raft::{LogRoom, RaftConfig, RaftError, RaftHost, WalConfig};
 use spline_rpc::hosts;
@@ -157,6 +158,12 @@ impl Chunkserver {
         tasks.spawn_on(Arc::new(service).run(listener), queue.runtime());
         let watchdog = watchdog::watch(queue.runtime().clone(), metrics.stalled.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(watchdog));
+        match Probe::new(&config.data_dir) {
+            Ok(probe) => drop(tasks.spawn(stop.clone().run_until_cancelled_owned(probe.run(queue.clone())))),
+            Err(error) => {
+                tracing::warn!(%error, "could not make a file to probe the disk, a hang shows only under load")
+            }
+        }
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
         tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
         let witness = witness::Witness {
@@ -202,6 +209,11 @@ impl Chunkserver {
             why = self.copysets.host().failed() => format!("write-ahead log failed: {why}"),
             why = self.copysets.disk().slabs.failed() => format!("chunks could not be synced: {why}"),
         }
+    }
+
+    /// Whether its disk is known to stall. An orderly shutdown would then only wait for it.
+    pub fn is_stalled(&self) -> bool {
+        self.copysets.host().disk_speed().silent_for >= DRAIN
     }
 
     /// Stops serving, gives up leadership, makes checkpoints for a limited time, and syncs the log.

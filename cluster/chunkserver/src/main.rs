@@ -43,7 +43,9 @@ struct Flags {
 
 const EXAMPLE: &str = "Example:\n  spline-chunkserver --data-dir /data/disk0 --listen 10.0.0.1:6800 --zone rack1 --mds 10.0.0.1:6700";
 
-/// How long a shutdown may take after the log has failed, because the disk may hang.
+/// How long a shutdown may take. The next start replays the log in any case.
+const STOP_LIMIT: Duration = Duration::from_secs(15);
+/// The same if the disk has failed or stalls.
 const END_LIMIT: Duration = Duration::from_secs(5);
 
 impl Flags {
@@ -118,18 +120,20 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
             why = chunkserver.failed() => Some(why),
         }
     });
-    let Some(why) = failed else {
-        tracing::info!("stopping");
-        runtime.block_on(chunkserver.shutdown());
-        return Ok(());
-    };
-    tracing::error!(why, "chunkserver can not continue and ends: check the disk, then start it again");
+    match &failed {
+        Some(why) => {
+            tracing::error!(why, "chunkserver can not continue and ends: check the disk, then start it again")
+        }
+        None => tracing::info!("stopping"),
+    }
+
     // Work that hangs on the disk must not keep the process alive.
+    let limit = if failed.is_some() || chunkserver.is_stalled() { END_LIMIT } else { STOP_LIMIT };
     let shutdown = runtime.spawn(chunkserver.shutdown());
-    if runtime.block_on(async { tokio::time::timeout(END_LIMIT, shutdown).await }).is_err() {
+    if runtime.block_on(async { tokio::time::timeout(limit, shutdown).await }).is_err() {
         tracing::warn!("the disk does not respond, ending without a complete shutdown");
     }
     // Dropping its tasks would wait for the IO thread.
     std::mem::forget(runtime);
-    anyhow::bail!(why)
+    failed.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
 }

@@ -86,6 +86,8 @@ pub struct Metrics {
     pub strangers: Counter,
     /// Seconds for which the IO thread has not answered.
     pub stalled: Gauge<f64, AtomicU64>,
+    /// Connections that are relayed to other chunkservers.
+    pub relays: Gauge,
     /// The cluster's level.
     pub level: Gauge,
 }
@@ -119,6 +121,7 @@ impl Metrics {
             heartbeat_failures: Counter::default(),
             strangers: Counter::default(),
             stalled: Gauge::default(),
+            relays: Gauge::default(),
             level: Gauge::default(),
         };
         let registry = registry.sub_registry_with_prefix("spline_chunkserver");
@@ -146,6 +149,7 @@ impl Metrics {
         registry.register("seals", "snapshots sealed for their first read", m.seals.clone());
         registry.register("rollbacks", "rollbacks carried out by replicas", m.rollbacks.clone());
         registry.register("copysets", "replicas on this server", m.copysets.clone());
+        registry.register("relays", "connections relayed to other chunkservers", m.relays.clone());
         registry.register("leaders", "replicas on this server that lead", m.leaders.clone());
         registry.register("pool_files", "space ready for use, in chunks of 16 MiB", m.pool_files.clone());
         registry.register("chunk_files", "space in use, in chunks of 16 MiB", m.chunk_files.clone());

@@ -7,6 +7,7 @@
 use crate::copyset::Outcome;
 use crate::copysets::Copysets;
 use crate::metrics::Metrics;
+use crate::relay;
 use crate::rights::{Denial, ROLES, Rights};
 use crate::strangers::Strangers;
 use bytes::Bytes;
@@ -127,12 +128,23 @@ impl Service {
             };
         let mut running = FuturesUnordered::new();
         let mut stopped = std::pin::pin!(self.stop.cancelled());
+        let mut withdrawn = std::pin::pin!(self.copysets.host().withdrawn());
         let ended = loop {
             let frame = tokio::select! {
                 biased;
                 () = &mut stopped => break Ok(()),
                 Some(()) = running.next() => continue,
+                () = &mut withdrawn => {
+                    // The end of the connection tells the caller that their outcome is unknown, and it asks another replica.
+                    if !running.is_empty() {
+                        sender.close();
+                        break Ok(());
+                    }
+                    withdrawn.set(self.copysets.host().withdrawn());
+                    continue;
+                }
                 frame = receiver.next(), if running.len() < REQUESTS => frame,
+                () = sender.keep_alive(), if running.len() >= REQUESTS => continue,
             };
             let Ok(Some(frame)) = frame else { break frame.map(drop) };
             if let Err(reason) = rights.hold(&self.trust, &peer) {
@@ -145,7 +157,13 @@ impl Service {
                     let copyset = CopysetId::new(group.0);
                     self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
                 }),
+                Kind::Relay if running.is_empty() => {
+                    let relaying =
+                        relay::serve(&frame, (&sender, receiver), rights, &self.copysets, &self.metrics);
+                    return self.stop.run_until_cancelled(Box::pin(relaying)).await.unwrap_or(Ok(()));
+                }
                 Kind::ChunkReply
+                | Kind::Relay
                 | Kind::RaftReply
                 | Kind::Ping
                 | Kind::Pong

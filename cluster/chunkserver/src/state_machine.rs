@@ -13,7 +13,7 @@ pub mod meta;
 pub mod snapshot;
 
 use crate::blocking::{blocking, to_completion};
-use crate::command::encode_answer;
+use crate::command::{Command, encode_answer};
 use crate::fence::FenceTable;
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
@@ -28,9 +28,10 @@ use meta::{Meta, boot_id};
 use snapshot::{Sink, Source, Staged};
 use spline_process::shortage::Shortage;
 use spline_raft::{
-    Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource, StateMachine,
+    Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
+    StateMachine,
 };
-use spline_types::{ChunkCommand, ChunkId, CopysetId, Level};
+use spline_types::{ChunkCommand, ChunkId, ChunkOp, CopysetId, Level};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -290,6 +291,20 @@ impl StateMachine for CopysetMachine {
             self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
             Ok(answers)
         })
+    }
+
+    fn hold(&self, batch: &[(LogPosition, LogCommand)]) -> Option<Hold> {
+        // Other commands give slots back or replace maps, and are too rare to matter.
+        let is_write = |logged: &LogCommand| {
+            matches!(
+                Command::decode(&logged.meta),
+                Ok(Command::Chunk(ChunkCommand { op: ChunkOp::Write, .. }))
+            )
+        };
+        batch
+            .iter()
+            .all(|(_, logged)| is_write(logged))
+            .then(|| Box::new(self.shared.store.disk().io.hold()) as Hold)
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {

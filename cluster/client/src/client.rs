@@ -10,6 +10,7 @@ use crate::route::Routes;
 use crate::testimony::Testimonies;
 use crate::transport::Transport;
 use crate::volume::{Session, VolumeClient};
+use crate::waits::Waits;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
@@ -17,7 +18,7 @@ use spline_rpc::leader::Leader;
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, Fault, OnUnavailable, SegmentIndex, VolumeId, VolumeName,
 };
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -76,6 +77,7 @@ struct Shared {
     metrics: Arc<Metrics>,
     unfinished: Unfinished,
     turns: Turns,
+    waits: Waits,
     testimonies: Testimonies,
     followers: Arc<Followers<Transport>>,
 }
@@ -97,6 +99,7 @@ impl ClusterClient {
                 metrics,
                 unfinished,
                 turns,
+                waits: Waits::default(),
                 testimonies: Testimonies::default(),
             }),
         }
@@ -212,8 +215,20 @@ impl ClusterClient {
 
     /// Returns a data path without a session.
     pub(crate) fn data_path(&self, policy: OnUnavailable, layers: Arc<[Layer]>) -> Session<Transport> {
-        let Shared { config, network, routes, metrics, .. } = &*self.shared;
-        Session::new(config.clone(), network.clone(), routes.clone(), metrics.clone(), policy, layers)
+        let Shared { config, network, routes, metrics, waits, .. } = &*self.shared;
+        let path =
+            Session::new(config.clone(), network.clone(), routes.clone(), metrics.clone(), policy, layers);
+        Session { waits: waits.clone(), ..path }
+    }
+
+    /// The requests of all sessions that wait.
+    pub fn waits(&self) -> &Waits {
+        &self.shared.waits
+    }
+
+    /// The chunkservers that are reached only by way of another, each with that one.
+    pub fn relayed(&self) -> BTreeMap<ChunkserverId, ChunkserverId> {
+        self.shared.network.relayed()
     }
 
     pub(crate) fn config(&self) -> &ClientConfig {

@@ -45,5 +45,5 @@ pub use meta::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, S
 pub use snapshot::SnapshotReader;
 pub use volume::{Span, SpanAnswer, VolumeClient};
 pub use waiter::Waiter;
-pub use waits::Waits;
+pub use waits::{Silent, VolumeWait, Waits};
 pub use writer::VolumeWriter;

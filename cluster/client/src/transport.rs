@@ -11,8 +11,8 @@ use crate::meta::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::Outcome;
 use bytes::Bytes;
-use spline_types::{ChunkCommand, CopysetId};
-use std::collections::HashSet;
+use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +50,11 @@ impl Transport {
         Self { chunks: chunk::Chunkservers::default(), mds: mds::Mds::new(config, metrics) }
     }
 
+    /// See [`ClusterClient::relayed`](crate::ClusterClient::relayed).
+    pub(crate) fn relayed(&self) -> BTreeMap<ChunkserverId, ChunkserverId> {
+        self.chunks.relayed()
+    }
+
     /// Connects to chunkservers, all at the same time, for `limit` at most.
     pub(crate) async fn connect(&self, addresses: HashSet<SocketAddr>, limit: Duration) {
         let deadline = Instant::now() + limit;
@@ -71,7 +76,7 @@ impl Network for Transport {
 
     async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {
         let update = self.mds.routes(copysets).await?;
-        self.chunks.know(&update.parties, self.mds.cluster());
+        self.chunks.know(&update, self.mds.cluster());
         Ok(update)
     }
 

@@ -16,7 +16,7 @@ use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::testimony::Testimony;
 use crate::transport::{Network, Transport};
-use crate::waits::Wait;
+use crate::waits::{Silent, Wait, Waits};
 use bytes::Bytes;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent, Fault,
@@ -172,7 +172,7 @@ impl VolumeClient {
         let started = Instant::now();
         let give_up_at = session.give_up_at(started);
         let mut backoff = Backoff::new(&session.config);
-        let mut told = false;
+        let (mut told, _wait) = (false, session.waits.begin(volume, None, started));
         loop {
             let error = match session.fence.or_fenced(ask()).await? {
                 Ok(answer) => return Ok(answer),
@@ -224,6 +224,9 @@ pub(crate) struct Session<N> {
     pub(crate) eras: Arc<Eras>,
     pub(crate) layers: Arc<[Layer]>,
     pub(crate) covers: Covers,
+    pub(crate) waits: Waits,
+    /// `None` without a session.
+    pub(crate) volume: Option<VolumeId>,
 }
 
 /// The progress of one span.
@@ -240,7 +243,7 @@ struct Progress {
     /// When the span fails if there is no answer by then.
     give_up_at: Option<Instant>,
     told: bool,
-    /// From the first pause on.
+    /// From the first failed attempt on.
     wait: Option<Arc<Wait>>,
 }
 
@@ -256,13 +259,31 @@ impl<N: Network> Session<N> {
     ) -> Self {
         let (attempts, eras) =
             (Attempts::new(NO_SESSION.epoch), Arc::new(Eras::new(Default::default(), Era::FIRST)));
-        let (fence, covers) = Default::default();
-        Self { config, network, routes, metrics, attempts, policy, fence, eras, layers, covers }
+        let (fence, covers, waits, volume) = Default::default();
+        Self {
+            config,
+            network,
+            routes,
+            metrics,
+            attempts,
+            policy,
+            fence,
+            eras,
+            layers,
+            covers,
+            waits,
+            volume,
+        }
     }
 
     /// Makes it the data path of a session.
     pub(crate) fn of(self, volume: VolumeId, epoch: Epoch, era: Era) -> Self {
-        Self { attempts: Attempts::new(epoch), eras: Arc::new(Eras::new((volume, epoch), era)), ..self }
+        Self {
+            volume: Some(volume),
+            attempts: Attempts::new(epoch),
+            eras: Arc::new(Eras::new((volume, epoch), era)),
+            ..self
+        }
     }
 
     pub(crate) async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
@@ -351,6 +372,10 @@ impl<N: Network> Session<N> {
                 Step::Elsewhere { reason, leader_hint } => {
                     self.metrics.retried(reason);
                     progress.asked.push(server);
+                    if reason != Reason::NotLeader {
+                        let is_unreached = matches!(reason, Reason::NotSent | Reason::Lost);
+                        self.wait(&span, &mut progress).note(Silent { chunkserver: server, is_unreached });
+                    }
                     if span.copyset == CopysetId::WORKERS {
                         // Workers come and go, and none of them names another.
                         self.routes.ask(&self.network, span.copyset);
@@ -413,11 +438,15 @@ impl<N: Network> Session<N> {
         }
     }
 
+    fn wait<'a>(&self, span: &Span, progress: &'a mut Progress) -> &'a Wait {
+        // A clone's request may be one for the chunk of its parent.
+        let volume = self.volume.unwrap_or(span.chunk.volume);
+        progress.wait.get_or_insert_with(|| self.waits.begin(volume, Some(span.copyset), progress.started))
+    }
+
     /// Pauses. Afterwards all replicas may be asked again.
     async fn pause(&self, span: &Span, progress: &mut Progress) {
-        if progress.wait.is_none() {
-            progress.wait = Wait::begin(span.copyset, progress.started);
-        }
+        self.wait(span, progress);
         let waited = progress.started.elapsed();
         if waited > SLOW && !std::mem::replace(&mut progress.told, true) {
             let (chunk, op, addresses) = (span.chunk, span.op.name(), self.routes.addresses(span.copyset));

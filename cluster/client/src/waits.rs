@@ -1,6 +1,8 @@
-//! Tells a caller for which copysets its requests wait. Filled by `volume`, read by the worker. Must never know what is done about it.
+//! The requests that wait for the cluster. Filled by `volume`; read by the worker, and for the cluster's status. Must never know what is
+//! done about them.
 
-use spline_types::CopysetId;
+use spline_types::{ChunkserverId, CopysetId, VolumeId};
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -9,13 +11,38 @@ tokio::task_local! {
     static WAITS: Waits;
 }
 
-/// A request that no member of its copyset has served. It counts until it is dropped.
+/// A request whose first attempt has failed. It counts until it is dropped.
+#[derive(Debug)]
 pub(crate) struct Wait {
-    copyset: CopysetId,
+    volume: VolumeId,
+    copyset: Option<CopysetId>,
     since: Instant,
+    silent: Mutex<Option<Silent>>,
 }
 
-/// The requests of one piece of work that wait. Clones share them.
+/// A chunkserver that has given a request no answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Silent {
+    /// Its id.
+    pub chunkserver: ChunkserverId,
+    /// There was no connection to it.
+    pub is_unreached: bool,
+}
+
+/// The oldest request of a volume that waits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VolumeWait {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Since the request began.
+    pub time: Duration,
+    /// Its copyset; `None` if it waits for a metadata server.
+    pub copyset: Option<CopysetId>,
+    /// The last chunkserver that has not answered it.
+    pub silent: Option<Silent>,
+}
+
+/// Some requests that wait. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Waits(Arc<Mutex<Vec<Weak<Wait>>>>);
 
@@ -25,31 +52,62 @@ impl Waits {
         WAITS.scope(self.clone(), work)
     }
 
-    /// The copyset of each request that waits, and how long ago it began.
+    /// The copyset of each request that waits for one, and how long ago it began.
     pub fn all(&self) -> Vec<(CopysetId, Duration)> {
-        self.list()
-            .iter()
-            .filter_map(Weak::upgrade)
-            .map(|wait| (wait.copyset, wait.since.elapsed()))
+        self.current().iter().filter_map(|wait| Some((wait.copyset?, wait.since.elapsed()))).collect()
+    }
+
+    /// The oldest request of each volume, the longest wait first.
+    pub fn by_volume(&self) -> Vec<VolumeWait> {
+        let mut all = self.current();
+        all.sort_by_key(|wait| wait.since);
+        let mut seen = HashSet::new();
+        let oldest = all.iter().filter(|wait| seen.insert(wait.volume));
+        oldest
+            .map(|wait| VolumeWait {
+                volume: wait.volume,
+                time: wait.since.elapsed(),
+                copyset: wait.copyset,
+                silent: *lock(&wait.silent),
+            })
             .collect()
     }
 
-    fn list(&self) -> MutexGuard<'_, Vec<Weak<Wait>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Notes a wait here, and for whoever [watches](Self::watch) this task.
+    pub(crate) fn begin(&self, volume: VolumeId, copyset: Option<CopysetId>, since: Instant) -> Arc<Wait> {
+        let wait = Arc::new(Wait { volume, copyset, since, silent: Mutex::default() });
+        self.add(&wait);
+        // Usually nobody watches.
+        let _ = WAITS.try_with(|watcher| watcher.add(&wait));
+        wait
+    }
+
+    fn add(&self, wait: &Arc<Wait>) {
+        let mut list = lock(&self.0);
+        // Not each time, because thousands begin together when a leader fails.
+        if list.len() == list.capacity() {
+            list.retain(|earlier| earlier.strong_count() > 0);
+            let waiting = list.len();
+            list.reserve(waiting);
+        }
+        list.push(Arc::downgrade(wait));
+    }
+
+    fn current(&self) -> Vec<Arc<Wait>> {
+        let mut list = lock(&self.0);
+        list.retain(|wait| wait.strong_count() > 0);
+        list.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
 impl Wait {
-    /// `None` if nobody watches.
-    pub(crate) fn begin(copyset: CopysetId, since: Instant) -> Option<Arc<Self>> {
-        let note = |waits: &Waits| {
-            let (wait, mut list) = (Arc::new(Self { copyset, since }), waits.list());
-            list.retain(|earlier| earlier.strong_count() > 0);
-            list.push(Arc::downgrade(&wait));
-            wait
-        };
-        WAITS.try_with(note).ok()
+    pub(crate) fn note(&self, silent: Silent) {
+        *lock(&self.silent) = Some(silent);
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -57,7 +115,7 @@ mod tests {
     use super::*;
     use crate::volume::Span;
     use crate::volume::tests::{Does, session};
-    use spline_types::{ChunkId, ChunkIndex, ChunkOp, ChunkRange, OnUnavailable, VolumeId};
+    use spline_types::{ChunkId, ChunkIndex, ChunkOp, ChunkRange, OnUnavailable};
 
     #[tokio::test(start_paused = true)]
     async fn a_request_shows_its_copyset_until_it_is_answered() {
@@ -70,9 +128,11 @@ mod tests {
         let mut request = std::pin::pin!(waits.watch(session.execute(span, Vec::new())));
         assert!(tokio::time::timeout(time, &mut request).await.is_err());
         assert_eq!(waits.all(), [(copyset, time)]);
+        let [oldest] = session.waits.by_volume()[..] else { panic!("one volume waits") };
+        assert_eq!((oldest.copyset, oldest.time), (Some(copyset), time));
 
         session.network.silent.lock().expect("whole").clear();
         request.await.expect("served");
-        assert_eq!(waits.all(), []);
+        assert_eq!((waits.all(), session.waits.by_volume()), (vec![], vec![]));
     }
 }

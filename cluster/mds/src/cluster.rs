@@ -24,7 +24,7 @@ use crate::placement::{Shape, plan_copysets};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::MetaState;
 use crate::state::record::Copyset;
-use crate::topology::{Heartbeat, ReplicaReport, Topology};
+use crate::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use crate::volume::no_such_volume;
 use orders::{Digests, Orders};
 use registration::{
@@ -168,7 +168,9 @@ impl Cluster {
         }
         let kept = self.context.ledger.peek(|state| kept_zone(state, &known));
         let zone = if zone.is_empty() { &kept } else { zone };
-        if zone != known.zone || known.gone {
+        // One that was removed because its disk hangs is not back yet.
+        let hangs = heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
+        if (zone != known.zone || known.gone) && !hangs {
             check_text("zone", zone)?;
             // The same values as at its registration, except for the zone.
             let registered = Command::RegisterChunkserver {
@@ -199,6 +201,7 @@ impl Cluster {
             replica.usage = usage;
         }
         self.context.topology().report(id, heartbeat, Instant::now());
+        self.context.topology().judge_health(id, &self.context.config, Instant::now());
         self.context.has_reported();
         // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
         self.context.ledger.peek(MetaState::require_recovered)?;
@@ -215,7 +218,7 @@ impl Cluster {
     /// Removes a chunkserver whose disk an operator has declared lost. Returns in how many copysets it had a replica.
     ///
     /// # Errors
-    /// `NotFound`; `Precondition` while it is up.
+    /// `NotFound`; `Precondition` while it is up, unless its disk hangs.
     pub async fn lose(&self, id: ChunkserverId) -> Result<u32, Refusal> {
         let look = |state: &MetaState| {
             let is_in = |copyset: &Copyset| copyset.servers().contains(&id);
@@ -232,7 +235,8 @@ impl Cluster {
             ));
         }
         let silent_for = self.context.topology().silent_for(id, now);
-        if self.context.topology().is_up(id, now) {
+        let hangs = self.context.topology().hangs_for(id, now).is_some();
+        if !hangs && self.context.topology().is_up(id, now) {
             return Err(Refusal::precondition(format!(
                 "chunkserver {id} is up, so its disk is not lost; to replace it, stop it first: heard_ms_ago={}",
                 silent_for.as_millis()

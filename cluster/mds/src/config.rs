@@ -6,9 +6,12 @@
 mod settings;
 
 pub use settings::Settings;
+pub(crate) use settings::may_be_stored;
 
+use crate::topology::demotions::QUIET_MAX;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration};
+use spline_raft::Thresholds;
 use spline_types::Level;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -73,6 +76,19 @@ pub struct Config {
     pub rebuild_after: Duration,
     /// Most operators (replacements of replicas, and transfers of leadership) at the same time.
     pub operators_max: u32,
+    /// A request to a disk, or a heartbeat between two servers, is overdue after this time.
+    #[serde(with = "duration")]
+    pub stall_after: Duration,
+    /// A disk whose service time is below this is never slow.
+    #[serde(with = "duration")]
+    pub slow_above: Duration,
+    /// A disk is slow if its service time is so many times its usual one, and that of its peers.
+    pub slow_factor: u32,
+    /// A link between two servers is bad if it loses so many of a hundred packets.
+    pub loss_percent: u32,
+    /// For so long a chunkserver leads nothing after its disk or its network was bad. The time doubles with each relapse.
+    #[serde(with = "duration")]
+    pub demote_for: Duration,
     /// Address on which metrics are served over HTTP. Absent or empty: no metrics.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
@@ -80,6 +96,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
+        let Thresholds { stall_after, slow_above, slow_factor, loss_percent } = Thresholds::default();
         Self {
             data_dir: PathBuf::from("/var/lib/spline/mds"),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 6700)),
@@ -98,6 +115,11 @@ impl Default for Config {
             down_after: Duration::from_secs(5),
             rebuild_after: Duration::from_secs(600),
             operators_max: 16,
+            stall_after,
+            slow_above,
+            slow_factor,
+            loss_percent,
+            demote_for: Duration::from_secs(30),
             metrics_listen: None,
         }
     }
@@ -119,19 +141,34 @@ impl Config {
         within("operators_max", self.operators_max, 1, 1000)?;
         within("initial_chunkservers", self.initial_chunkservers, 0, CHUNKSERVERS_MAX)?;
         within("initial_level", self.initial_level, 0, Level::newest().get())?;
+        within("slow_factor", self.slow_factor, 2, 1_000_000)?;
+        within("loss_percent", self.loss_percent, 1, 100)?;
         let lowest = Duration::from_millis(100);
-        for (name, value) in [("lease", self.lease), ("heartbeat", self.heartbeat)] {
+        for (name, value) in [
+            ("lease", self.lease),
+            ("heartbeat", self.heartbeat),
+            ("stall_after", self.stall_after),
+            ("demote_for", self.demote_for),
+        ] {
             if value < lowest {
                 return Err(format!("{name} must be at least 100ms: {name}={value:?}"));
             }
         }
-        let silences =
-            [("lease", self.lease), ("heartbeat", self.heartbeat), ("down_after", self.down_after)];
+        let silences = [
+            ("lease", self.lease),
+            ("heartbeat", self.heartbeat),
+            ("down_after", self.down_after),
+            ("stall_after", self.stall_after),
+            ("slow_above", self.slow_above),
+        ];
         if let Some((name, value)) = silences.into_iter().find(|(_, value)| *value > SILENCE_MAX) {
             return Err(format!(
                 "{name} must be at most {}h: {name}={value:?}",
                 SILENCE_MAX.as_secs() / 3600
             ));
+        }
+        if self.demote_for > QUIET_MAX {
+            return Err(format!("demote_for must be at most 1h: demote_for={:?}", self.demote_for));
         }
         if self.down_after < self.heartbeat * 2 {
             return Err(format!(
@@ -146,6 +183,12 @@ impl Config {
             ));
         }
         address::check_distinct(&[("listen", Some(self.listen)), ("metrics_listen", self.metrics_listen)])
+    }
+
+    /// When disks and links count as bad.
+    pub fn thresholds(&self) -> Thresholds {
+        let Self { stall_after, slow_above, slow_factor, loss_percent, .. } = *self;
+        Thresholds { stall_after, slow_above, slow_factor, loss_percent }
     }
 
     /// How many chunkservers must have registered before the copysets are created.
@@ -172,7 +215,7 @@ mod tests {
     fn a_printed_config_names_every_key() {
         let printed = serde_json::to_value(Config::default()).expect("serialises");
         assert_eq!(printed["metrics_listen"], "", "no address, in the written form");
-        assert_eq!(printed.as_object().map(serde_json::Map::len), Some(18));
+        assert_eq!(printed.as_object().map(serde_json::Map::len), Some(23));
         assert!(
             !printed.to_string().contains("null"),
             "TOML has no null and leaves such a key out: {printed}"
@@ -198,6 +241,11 @@ mod tests {
         refuse(|c| c.down_after = Duration::MAX, "down_after");
         refuse(|c| c.down_after = Duration::from_secs(1), "down_after");
         refuse(|c| c.rebuild_after = Duration::from_secs(1), "rebuild_after");
+        refuse(|c| c.stall_after = Duration::ZERO, "stall_after");
+        refuse(|c| c.slow_above = Duration::MAX, "slow_above");
+        refuse(|c| c.slow_factor = 1, "slow_factor");
+        refuse(|c| c.loss_percent = 0, "loss_percent");
+        refuse(|c| c.demote_for = Duration::from_hours(2), "demote_for");
         refuse(|c| c.metrics_listen = Some(c.listen), "metrics_listen");
     }
 }

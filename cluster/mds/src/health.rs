@@ -4,13 +4,15 @@
 //! copysets. Has no side effects: callers pass the time. Must never know: the log, the network, generated types.
 //!
 //! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the phrases of `words`; [`left`] reckons the
-//! time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules, `hosts` of security.
+//! time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules, `hosts` of security,
+//! `stalls` of guests that wait and of sick disks and links.
 
 pub mod changes;
 mod copysets;
 mod hosts;
 pub mod left;
 mod servers;
+mod stalls;
 pub mod survey;
 mod tasks;
 mod words;
@@ -123,7 +125,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 43] = [
+    pub const KINDS: [&'static str; 48] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -167,6 +169,11 @@ impl Warning {
         "no_certificate",
         "replacing",
         "key_missing",
+        "guest_waits",
+        "hanging_disk",
+        "slow_disk",
+        "bad_network",
+        "relayed",
     ];
 }
 
@@ -215,7 +222,9 @@ pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
         condition.writes = Writes::Wait;
         condition.warn_about("no_copysets", why, text);
     }
+    stalls::warn_of_waits(&mut condition, scene);
     copysets::warn_of_writes(&mut condition, scene, survey);
+    stalls::warn_of_sick(&mut condition, scene);
     copysets::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
     servers::warn_of_absent(&mut condition, scene, survey);
     servers::warn_of_disks(&mut condition, scene, survey);

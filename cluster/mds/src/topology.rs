@@ -3,16 +3,21 @@
 //! Called by [`crate::cluster`], which passes the time. Has no side effects. Replicated state has the chunkservers and their copysets; this
 //! module knows which chunkservers are up, which ones lead, and how full they are. Must never know: the log, the network, generated types.
 //!
-//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets, `pace` judges followers, `usage` sums bytes.
+//! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets, `pace` judges followers, `usage` sums bytes,
+//! `demotions` judges disks and networks.
 
+pub(crate) mod demotions;
 mod pace;
 mod replicas;
 mod report;
 mod usage;
 
+pub use demotions::{Cause, Demotion, HealthReport};
 pub use replicas::{Held, Leader};
-pub use report::{Heartbeat, ReplicaReport, Unsound};
+pub use report::{GatewayReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
 
+use crate::activity::Reports;
+use crate::config::Config;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -88,6 +93,9 @@ pub struct Topology {
     unknown: BTreeMap<ChunkserverId, (Instant, String)>,
     /// This server runs on an old copy of the metadata.
     outdated: bool,
+    demotions: demotions::Demotions,
+    /// By id and host.
+    gateways: Reports<(String, Option<String>), GatewayReport>,
 }
 
 impl Topology {
@@ -108,6 +116,8 @@ impl Topology {
             waiting: BTreeMap::new(),
             unknown: BTreeMap::new(),
             outdated: false,
+            demotions: demotions::Demotions::default(),
+            gateways: Reports::default(),
         }
     }
 
@@ -146,6 +156,38 @@ impl Topology {
             server.newest_level = heartbeat.newest_level;
             server.report = Some(heartbeat);
         }
+    }
+
+    /// Judges the disk and the network of a chunkserver by its last report.
+    pub fn judge_health(&mut self, id: ChunkserverId, config: &Config, now: Instant) {
+        let own = self.last_report(id).and_then(|report| report.health).unwrap_or_default();
+        let others = self
+            .servers
+            .iter()
+            .filter(|(other, server)| **other != id && now < server.last_seen + self.down_after);
+        let peers =
+            || others.filter_map(|(_, server)| Some(server.report.as_ref()?.health?.service_time)).collect();
+        self.demotions.judge((id, own), peers, config, now);
+    }
+
+    /// Why a chunkserver that is up should lead nothing.
+    pub fn demotion(&self, id: ChunkserverId, now: Instant) -> Option<Demotion> {
+        self.demotions.of(id, now).filter(|_| self.is_up(id, now))
+    }
+
+    /// For how long the disk of a chunkserver that is up has been hanging.
+    pub fn hangs_for(&self, id: ChunkserverId, now: Instant) -> Option<Duration> {
+        if let Cause::HangingDisk(time) = self.demotion(id, now)?.cause { Some(time) } else { None }
+    }
+
+    /// Stores what a gateway's requests wait for.
+    pub fn report_gateway(&mut self, report: GatewayReport, now: Instant) {
+        self.gateways.put((report.gateway.clone(), report.host.clone()), report, now);
+    }
+
+    /// The recent reports of gateways.
+    pub fn gateways(&self, now: Instant) -> impl Iterator<Item = &GatewayReport> {
+        self.gateways.iter(now)
     }
 
     /// Stores that `id` can not reach the chunkservers in `lost`.

@@ -99,6 +99,10 @@ pub(crate) fn start_checkpoints(
             Due::Purge(index) => {
                 // A leader purges only what its followers have, so it may have to be asked again.
                 ask_to_purge(member, index);
+                // A follower that crawls must not fill the log, or all writes here would wait for it.
+                if host.wal.is_overgrown() {
+                    member.receivers.give_up(index);
+                }
                 continue;
             }
             Due::Checkpoint(purge) => purge,

@@ -142,6 +142,11 @@ impl Group {
     pub async fn propose(&self, command: LogCommand) -> Result<Answer, ProposeError> {
         let metrics = &self.member.metrics;
         metrics.proposals.inc();
+        if self.is_withdrawn() {
+            metrics.proposals_refused.inc();
+            return Err(ProposeError::NotLeader { leader: self.other_leader() });
+        }
+
         let begun = Instant::now();
         if self.member.receivers.pace(command.bytes()).await {
             metrics.proposals_paced.inc();
@@ -244,11 +249,18 @@ impl Group {
         self.member.leader().filter(|leader| *leader != self.member.node)
     }
 
+    /// Whether this replica refuses all proposals and reads because of its host's [symptom](crate::RaftHost::symptom).
+    pub fn is_withdrawn(&self) -> bool {
+        self.member.is_withdrawn()
+    }
+
     /// Role, leader, positions and members as this replica sees them; from cached values.
     pub fn status(&self) -> GroupStatus {
+        let is_withdrawn = self.is_withdrawn();
         let raft = self.member.raft.borrow_watched();
         let role = match raft.state {
             _ if raft.running_state.is_err() || self.member.stopped.load(Ordering::Acquire) => Role::Stopped,
+            ServerState::Leader if is_withdrawn => Role::Follower,
             ServerState::Leader => Role::Leader,
             ServerState::Follower => Role::Follower,
             ServerState::Candidate => Role::Candidate,

@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use openraft::{Config, Raft, SnapshotPolicy};
 use prometheus_client::registry::Registry;
+use spline_disk::DiskSpeed;
 use spline_types::ClusterLevel;
 use spline_wire::{Frame, FrameSender, Identity};
 use tokio::runtime::Handle;
@@ -20,10 +21,13 @@ use tokio::sync::oneshot;
 
 use crate::annex::Annex;
 use crate::checkpoints::{Purge, checkpoint};
+use crate::clock::Moment;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
 use crate::command::{GroupId, HostId, NodeId};
 use crate::error::RaftError;
 use crate::group::Group;
+use crate::handover;
+use crate::health::{HostHealth, PeerHealth, Symptom, Thresholds};
 use crate::log_store::LogStore;
 use crate::member::{Member, Timing};
 use crate::metrics::Metrics;
@@ -123,6 +127,7 @@ pub(crate) struct HostState {
     pub(crate) wal: Wal,
     level: ClusterLevel,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) health: Arc<HostHealth>,
     /// Wakes the clock early, because there is a new group.
     pub(crate) wake: Arc<tokio::sync::Notify>,
     intake: Arc<Intake>,
@@ -157,6 +162,17 @@ impl HostState {
             }
         })
         .await;
+    }
+
+    /// What peers are told.
+    fn health(&self) -> PeerHealth {
+        let thresholds = self.health.thresholds();
+        let speed = self.wal.queue().speed(thresholds.stall_after);
+        PeerHealth {
+            service_time: speed.recent.max(speed.current),
+            is_demoted: self.health.is_last_choice(),
+            unreached: self.peers.unreached(&thresholds),
+        }
     }
 
     fn member(&self, id: GroupId) -> Option<Arc<Member>> {
@@ -314,6 +330,7 @@ impl RaftHost {
             wal,
             level: config.level,
             peers: Arc::new(Peers::new(config.identity, config.peer_role, metrics.clone())),
+            health: Arc::default(),
             wake: Arc::default(),
             places: Arc::new(Places::new(share)),
             metrics,
@@ -325,6 +342,7 @@ impl RaftHost {
             changing: tokio::sync::Mutex::new(()),
         });
         state.runtime.spawn(pulse::run(Arc::downgrade(&state)));
+        state.runtime.spawn(handover::run(Arc::downgrade(&state)));
         Ok(RaftHost(state))
     }
 
@@ -390,6 +408,31 @@ impl RaftHost {
         self.0.peers.peer(node.host()).is_up()
     }
 
+    /// Sets when this host's disk and links count as bad.
+    pub fn set_thresholds(&self, thresholds: Thresholds) {
+        self.0.health.set_thresholds(thresholds);
+    }
+
+    /// While a host is demoted, it stands last for election, and its peers hand over to it only if they must.
+    pub fn set_demoted(&self, is_demoted: bool) {
+        self.0.health.is_demoted.store(is_demoted, Ordering::Relaxed);
+    }
+
+    /// Why this host hands over its leaderships, now or in the last seconds.
+    pub fn symptom(&self) -> Option<Symptom> {
+        self.0.health.symptom()
+    }
+
+    /// Returns when this host next gives up work because of its disk. The callers that wait here should then be sent elsewhere.
+    pub fn withdrawn(&self) -> impl Future<Output = ()> {
+        self.0.health.withdrawn.notified()
+    }
+
+    /// How fast the log's disk is. Does not wait for it.
+    pub fn disk_speed(&self) -> DiskSpeed {
+        self.0.wal.queue().speed(self.0.health.thresholds().stall_after)
+    }
+
     /// Returns the groups of which the log has any record.
     pub fn logged(&self) -> Vec<GroupId> {
         self.0.wal.groups()
@@ -413,8 +456,9 @@ impl RaftHost {
         let number = frame.request;
         match Request::from_frame(frame) {
             Ok((_, Request::Beats(beats, lease))) => {
-                let reply =
-                    beats::receive(|group| self.0.member(group).filter(|_| may_speak(group)), &beats, lease);
+                self.0.health.note_call(Moment::now());
+                let find = |group| self.0.member(group).filter(|_| may_speak(group));
+                let reply = beats::receive(find, &beats, lease, self.0.health());
                 // A full queue means that the peer does not read. It then gets no promise.
                 let _ = replies.try_send(reply.into_frame(number, replies.level()));
             }

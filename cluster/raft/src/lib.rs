@@ -9,6 +9,7 @@
 //! with the answer. `replica` describes where openraft is entered and where it calls back.
 //!
 //! [`host`] owns them all. `pulse` is their clock, `promise` what followers have promised their leader; both read `clock`.
+//! `handover` gives up leaderships if the host's `health` is bad.
 //! `checkpoints` keeps logs short. `snapshot` copies whole states. [`annex`] is where the log leaves large data to the user.
 //! `codec` has the encodings, `types` openraft's parameters. [`command`] and [`error`] are the vocabulary.
 
@@ -24,6 +25,8 @@ mod bundle;
 mod checkpoints;
 mod clock;
 mod codec;
+mod handover;
+mod health;
 mod log_store;
 mod member;
 mod metrics;
@@ -40,7 +43,8 @@ pub use annex::{Annex, Apart, Bulk};
 pub use command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupStatus, Progress, ReadLease, Role};
+pub use health::{Symptom, Thresholds};
 pub use host::{RaftConfig, RaftHost};
 pub use network::peers::Address;
-pub use state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
+pub use state_machine::{Checkpoint, CheckpointJob, Hold, SnapshotSink, SnapshotSource, StateMachine};
 pub use wal::{LogRoom, WalConfig};

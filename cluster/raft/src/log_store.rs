@@ -5,7 +5,8 @@
 //! means.
 //!
 //! `log_before_chunk`: openraft passes a committed entry to `apply` as soon as the entry is *submitted* here.
-//! With `wait_durable` the adapter holds it back until this replica's own log has it on disk too. `bounded`:
+//! With `wait_durable` the adapter holds it back until this replica's own log has it on disk too, or with
+//! `hold_until_durable` its effects on files. `bounded`:
 //! every read is limited in bytes.
 
 use std::collections::VecDeque;
@@ -26,6 +27,7 @@ use crate::clock::Moment;
 use crate::codec;
 use crate::command::{GroupId, LogPosition};
 use crate::places::Place;
+use crate::state_machine::Hold;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
 
@@ -66,6 +68,8 @@ struct State {
     /// Batches whose sync the WAL has not reported yet: first index and sequence number.
     unsynced: VecDeque<(u64, u64)>,
     next_batch: u64,
+    /// Holds of entries that were applied early, each with the batch that it waits for.
+    holds: Vec<(u64, Hold)>,
     failed: bool,
     /// An entry was read back, and is not what was written.
     is_damaged: bool,
@@ -91,6 +95,13 @@ impl Tail {
         state.failed |= outcome.is_err();
         while state.unsynced.front().is_some_and(|(_, sequence)| *sequence <= batch) {
             state.unsynced.pop_front();
+        }
+        match outcome {
+            Ok(()) => state.holds.retain(|(sequence, _)| *sequence > batch),
+            // What they keep in memory must never be written. Earlier batches get an outcome of their own.
+            Err(_) => {
+                state.holds.extract_if(.., |(sequence, _)| *sequence >= batch).for_each(std::mem::forget)
+            }
         }
         drop(state);
         self.durable.notify_waiters();
@@ -123,6 +134,21 @@ impl LogStore {
             }
             notified.await;
         }
+    }
+
+    /// If entries up to `index` are not synced yet, keeps what `hold` returns until they are. Returns whether it keeps something.
+    ///
+    /// It keeps nothing while their sync could depend on what is held: on a checkpoint that makes room, or on slots for large data.
+    pub(crate) fn hold_until_durable(&self, index: u64, hold: impl FnOnce() -> Option<Hold>) -> bool {
+        let mut state = self.state();
+        let awaited = state.unsynced.iter().rfind(|(first, _)| *first <= index);
+        let Some(((oldest, _), (_, batch))) = state.unsynced.front().copied().zip(awaited.copied()) else {
+            return false;
+        };
+        if state.failed || !self.wal.spare() || state.large.is_some_and(|(large, _)| large >= oldest) {
+            return false;
+        }
+        hold().map(|hold| state.holds.push((batch, hold))).is_some()
     }
 
     /// Frees the memory of entries up to `index`. They can still be read from the disk.

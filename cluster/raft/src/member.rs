@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use crate::clock::Moment;
 use crate::command::{GroupId, NodeId};
+use crate::health::HostHealth;
 use crate::host::HostState;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
@@ -51,6 +52,7 @@ pub(crate) struct Member {
     pub(crate) raft: MetricsReceiver,
     pub(crate) timing: Timing,
     pub(crate) metrics: Arc<Metrics>,
+    health: Arc<HostHealth>,
     pub(crate) inbound: Inbound,
     pub(crate) receivers: Arc<Receivers>,
     pub(crate) started: Moment,
@@ -95,6 +97,7 @@ impl Member {
             acks,
             timing: *timing,
             metrics,
+            health: host.health.clone(),
             inbound: Inbound::default(),
             receivers,
             started: Moment::now(),
@@ -140,6 +143,14 @@ impl Member {
     /// Whether leadership of `term` is being handed over. Its lease must then not be used any more.
     pub(crate) fn is_handing_over(&self, term: u64) -> bool {
         self.acks.is_handing_over(term)
+    }
+
+    /// Whether this replica must not be asked anything, because its host is sick and it does not have to lead. Its core may hang.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.health.is_sick() && {
+            let raft = self.raft.borrow_watched();
+            raft.state != ServerState::Leader || self.is_handing_over(raft.current_term)
+        }
     }
 
     /// Handles a leader's request that this or another replica takes over. The leader has already stopped

@@ -34,6 +34,9 @@ pub(crate) struct Metrics {
     pub(crate) links_broken: Counter,
     pub(crate) replicas_ended: Counter,
     pub(crate) peers_lost: Gauge,
+    pub(crate) applied_early: Counter,
+    pub(crate) handovers: Counter,
+    pub(crate) sick: Gauge,
 }
 
 impl Metrics {
@@ -81,7 +84,13 @@ impl Metrics {
             snapshot_items_received: counter("snapshot_items_received", "Snapshot items received"),
             links_broken: counter("links_broken", "Connections to peers that broke"),
             replicas_ended: counter("replicas_ended", "Replicas that ended before they were stopped"),
+            applied_early: counter(
+                "applied_early",
+                "Commands answered before this leader's own log had them",
+            ),
+            handovers: counter("handovers", "Leaderships given up because of this host's disk or network"),
             peers_lost: Gauge::default(),
+            sick: Gauge::default(),
             // 20 µs to 10 s.
             propose_seconds: Histogram::new(exponential_buckets(20e-6, 2.0, 20)),
             round_proposals: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
@@ -90,6 +99,11 @@ impl Metrics {
         registry.register("spline_raft_propose_seconds", "Time from proposal to answer", latency);
         let lost = metrics.peers_lost.clone();
         registry.register("spline_raft_peers_lost", "Peers that do not answer now", lost);
+        registry.register(
+            "spline_raft_sick",
+            "1 while the disk or the network here is far worse than the peers'",
+            metrics.sick.clone(),
+        );
         let sizes = metrics.round_proposals.clone();
         registry.register("spline_raft_round_proposals", "Proposals gathered into one round", sizes);
         metrics

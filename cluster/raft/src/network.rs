@@ -9,6 +9,7 @@
 pub(crate) mod acks;
 pub(crate) mod beats;
 pub(crate) mod intake;
+mod loss;
 pub(crate) mod peers;
 pub(crate) mod presence;
 pub(crate) mod receive;

@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
 use crate::clock::Moment;
 use crate::codec::message::{Beat, To};
-use crate::command::{HostId, NodeId};
+use crate::command::{GroupId, HostId, NodeId};
 use crate::host::HostState;
 use crate::member::Member;
 use crate::network::beats::{self, Led};
@@ -133,6 +133,14 @@ impl Clock {
 /// Greets the members of all groups. Followers do this too, so that each member knows which others it can not
 /// reach. For example, a leader may be heard although clients could not reach it.
 fn greet_peers(host: &HostState, members: &[Arc<Member>]) {
+    for peer in voter_hosts(host, members) {
+        tokio::spawn(beats::greet(host.peers.peer(peer), GREET_EVERY));
+    }
+    host.metrics.peers_lost.set(host.peers.lost().len() as i64);
+}
+
+/// The other hosts that have a vote in any of these groups.
+pub(crate) fn voter_hosts(host: &HostState, members: &[Arc<Member>]) -> BTreeSet<HostId> {
     let mut peers = BTreeSet::new();
     for member in members.iter().filter(|member| member.is_running()) {
         peers.extend(
@@ -140,10 +148,7 @@ fn greet_peers(host: &HostState, members: &[Arc<Member>]) {
         );
     }
     peers.remove(&host.id);
-    for peer in peers {
-        tokio::spawn(beats::greet(host.peers.peer(peer), GREET_EVERY));
-    }
-    host.metrics.peers_lost.set(host.peers.lost().len() as i64);
+    peers
 }
 
 /// What a group's cached state asks the clock to do.
@@ -224,14 +229,14 @@ fn stand(host: &HostState, member: &Member, now: Moment, due: Moment, voters: &[
         is_majority(&up, member.raft.borrow_watched().membership_config.membership().get_joint_config());
     if now >= due && can_win && may_retry(member, now) {
         let pause = if candidate { member.timing.election_min } else { RETRY };
-        set_retry(member, now + pause + RANK_STEP * rank(member, voters));
+        set_retry(member, now + pause + RANK_STEP * rank(member.id, member.node, voters));
         tracing::debug!(group = %member.id, candidate, "standing for election");
         campaign(member, true);
     }
 }
 
 /// Whether `up` is a majority of each set of voters. There are two sets while the members change.
-fn is_majority(up: &BTreeSet<u64>, configs: &[BTreeSet<u64>]) -> bool {
+pub(crate) fn is_majority(up: &BTreeSet<u64>, configs: &[BTreeSet<u64>]) -> bool {
     configs.iter().all(|voters| 2 * voters.intersection(up).count() > voters.len())
 }
 
@@ -267,26 +272,28 @@ fn set_retry(member: &Member, at: Moment) {
 }
 
 /// When this replica may stand for election: after the end of the lease that it knows of, in the group's order
-/// of preference.
+/// of preference. A host that should not lead stands only if no other has won by then: it may alone have the newest entries.
 fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
+    let reluctance = if host.health.is_last_choice() { host.timing.election_min } else { Duration::ZERO };
+    let turn = |voters| reluctance + RANK_STEP * rank(member.id, member.node, voters);
     let Some(given) = member.promise.to_other(member.node) else {
-        return member.started + RANK_STEP * rank(member, voters);
+        return member.started + turn(voters);
     };
     let end = if host.peers.peer(given.leader.host()).is_up() { given.quiet_until } else { given.until };
     // Nobody waits for the turn of the leader that is missed.
     let others: Vec<_> = voters.iter().copied().filter(|voter| *voter != given.leader).collect();
-    end + LEASE_SLACK + RANK_STEP * rank(member, &others)
+    end + LEASE_SLACK + turn(&others)
 }
 
-/// This node's place in the group's order of preference. Each group rotates the order, so that leaders spread
+/// A node's place in the group's order of preference. Each group rotates the order, so that leaders spread
 /// over the hosts.
-fn rank(member: &Member, voters: &[NodeId]) -> u32 {
+pub(crate) fn rank(group: GroupId, node: NodeId, voters: &[NodeId]) -> u32 {
     let mut sorted = voters.to_vec();
     sorted.sort_unstable();
     let count = sorted.len().max(1);
     // One that is being removed comes last.
-    let Some(at) = sorted.iter().position(|voter| *voter == member.node) else { return count as u32 };
-    ((at + count - member.id.0 as usize % count) % count) as u32
+    let Some(at) = sorted.iter().position(|voter| *voter == node) else { return count as u32 };
+    ((at + count - group.0 as usize % count) % count) as u32
 }
 
 #[cfg(test)]

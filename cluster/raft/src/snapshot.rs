@@ -57,6 +57,11 @@ fn failed(reason: impl ToString) -> RpcError {
     RpcError::Network(NetworkError::from_string(reason))
 }
 
+/// Writes do not wait for such a receiver. It catches up when it is well again.
+fn is_slow(link: &Link) -> bool {
+    link.health().is_some_and(|health| health.is_demoted)
+}
+
 /// Sends `snapshot` and waits until the receiver has installed it. Returns the receiver's vote.
 pub(crate) async fn send(
     to: To,
@@ -85,12 +90,15 @@ pub(crate) async fn send(
         other => return Err(failed(format!("{other:?}"))),
     };
     tracing::info!(group = %to.group, to = %to.node, items = needed.len(), "sending a snapshot");
-    if sending.needs(needed.len()) {
+    if sending.needs(needed.len()) && !is_slow(link) {
         tracing::warn!(group = %to.group, to = %to.node, "writes outrun the copy of a replica and are slowed down until it ends; raise snapshot_rate");
     }
     let mut on_the_way = FuturesUnordered::new();
     let mut taken = Duration::ZERO;
     for item in needed {
+        if is_slow(link) {
+            sending.stop_pacing();
+        }
         let begun = Instant::now();
         let data = source.read(item).await.map_err(failed)?;
         let read = Instant::now();
@@ -112,7 +120,7 @@ pub(crate) async fn send(
         taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
     drop(source);
-    sending.all_sent();
+    sending.stop_pacing();
     while let Some(reply) = on_the_way.next().await {
         written(Some(reply))?;
     }

@@ -2,7 +2,7 @@
 //!
 //! Called by `adapter`, which turns openraft's stream of committed entries into batches, and by `snapshot`.
 //! Knows no openraft type. Invariants: `replicas_identical` (apply is deterministic), `log_before_chunk` (an
-//! entry is applied only once it is durable on a majority and in this replica's own log).
+//! entry is applied only once it is durable on a majority, and changes files only once it is in this replica's own log).
 
 use std::io;
 
@@ -23,6 +23,9 @@ pub struct Checkpoint {
     pub membership: Bytes,
 }
 
+/// Keeps changes in memory for as long as it lives. See [`StateMachine::hold`].
+pub type Hold = Box<dyn Send>;
+
 /// The replicated state of one group.
 ///
 /// `apply` gets committed entries in log order. After a restart everything past the last durable checkpoint is
@@ -36,6 +39,12 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Applies a batch in order and returns one answer per command. An `Err` is fatal and stops this replica.
     fn apply(&mut self, batch: Vec<(LogPosition, LogCommand)>) -> BoxFuture<'_, io::Result<Vec<Answer>>>;
+
+    /// Asked by a leader whose followers have committed a batch before its own log has synced it. With a hold, the batch is applied at
+    /// once, and nothing that it changes may reach a file until the hold is dropped. Without one, it waits for the log.
+    fn hold(&self, _batch: &[(LogPosition, LogCommand)]) -> Option<Hold> {
+        None
+    }
 
     /// Notes what is dirty now. Must be cheap. `apply` is called again while the job runs.
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob>;

@@ -292,6 +292,11 @@ impl Wal {
         self.open.shared.is_full()
     }
 
+    /// The queue of the log's disk.
+    pub fn queue(&self) -> &DiskQueue {
+        &self.open.queue
+    }
+
     /// Returns what the log needs of its disk, now and later.
     pub fn room(&self) -> LogRoom {
         LogRoom(self.open.shared.clone())

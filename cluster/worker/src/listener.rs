@@ -70,6 +70,7 @@ async fn serve(shared: &Shared, stream: Stream) -> Result<(), WireError> {
             biased;
             Some(()) = running.next() => continue,
             frame = receiver.next(), if running.len() < REQUESTS => frame,
+            () = sender.keep_alive(), if running.len() >= REQUESTS => continue,
         };
         let Ok(Some(frame)) = frame else { break frame.map(drop) };
         if frame.kind == Kind::ChunkRequest {

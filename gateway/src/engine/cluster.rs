@@ -21,7 +21,6 @@ use spline_client::{
     ClientConfig, ClusterClient, MetaError, OpenOptions, OpenedSession, SpanAnswer, VolumeClient,
 };
 use spline_link::Identity;
-use spline_rpc::leader::Leader;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{
     BlockRequest, BlockSize, ChunkId, ChunkOp, ChunkserverId, CopysetId, Epoch, Fault, Geometry,
@@ -134,9 +133,8 @@ impl Cluster {
         self.client.cluster_id().map(|id| id.as_str().to_owned())
     }
 
-    /// See [`ClusterClient::metadata_leader`].
-    pub(crate) fn metadata_leader(&self) -> Arc<Leader> {
-        self.client.metadata_leader()
+    pub(crate) fn client(&self) -> ClusterClient {
+        self.client.clone()
     }
 
     /// See [`ClusterClient::leave_cluster`].

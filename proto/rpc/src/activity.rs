@@ -6,7 +6,7 @@
 use crate::cluster_id::ClusterId;
 use crate::leader::{Answered, Call, Failure, Leader, Repeat};
 use crate::mds::activity_client::ActivityClient;
-use crate::mds::{ActivityReceipt, DiskActivity, VolumesActivity};
+use crate::mds::{ActivityReceipt, DiskActivity, GatewayWaits, VolumesActivity};
 use std::time::Duration;
 
 /// Pause between reports while somebody watches: as often as a person can read them.
@@ -22,6 +22,14 @@ pub async fn report_volumes(
 ) -> Duration {
     let send = |channel, request| async move { ActivityClient::new(channel).report_volumes(request).await };
     pause(leader.ask(Call { cluster, repeat: Repeat::Harmless }, report, send).await)
+}
+
+/// Reports what a gateway's requests wait for.
+pub async fn report_waits(leader: &Leader, cluster: Option<&ClusterId>, report: GatewayWaits) {
+    let send = |channel, request| async move { ActivityClient::new(channel).report_waits(request).await };
+    if let Err(failure) = leader.ask(Call { cluster, repeat: Repeat::Harmless }, report, send).await {
+        tracing::debug!(?failure, "waits were not reported");
+    }
 }
 
 /// Reports a chunkserver's disk. Returns the pause until the next report.

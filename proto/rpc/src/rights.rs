@@ -142,6 +142,7 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Workers/FindLayer", Role::Worker, "serve a backup as a worker"),
     right("spline.mds.v1.Activity/Top", Role::Reader, "look at the load of volumes and disks"),
     right("spline.mds.v1.Activity/ReportVolumes", Role::Gateway, "report load as a gateway"),
+    right("spline.mds.v1.Activity/ReportWaits", Role::Gateway, "report waits as a gateway"),
     right("spline.mds.v1.Activity/ReportDisk", Role::Chunkserver, "report load as a chunkserver"),
     right("spline.mds.v1.Audit/List", Role::Admin, "read the audit log"),
     right("spline.gateway.v1.Gateway/Status", Role::Reader, "look at the gateway"),

@@ -4,15 +4,16 @@
 
 use crate::certificate::Verified;
 use crate::refusal::explain;
-use crate::stream::Socket;
+use crate::stream::{Carrier, Socket};
 use crate::tls::{Anchor, Check};
 use crate::view::Ground;
 use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, local};
 use rustls::pki_types::ServerName;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
+use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -34,6 +35,30 @@ impl Trust {
         self.dial(address, role, false).await
     }
 
+    /// Whether [`connect`](Self::connect) would speak plain text to this address.
+    pub fn is_plain_to(&self, address: SocketAddr) -> bool {
+        let (view, ip) = (self.view(), address.ip().to_canonical());
+        let is_local = ip.is_loopback() || local::addresses().contains(&ip);
+        view.credentials.is_none()
+            || (is_local && !self.has_local_tls())
+            || view.is_not_ready(address, SystemTime::now())
+    }
+
+    /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can neither read nor change them.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect); also if this host has no certificate.
+    pub async fn connect_over(
+        &self,
+        pipe: DuplexStream,
+        address: SocketAddr,
+        role: Role,
+    ) -> io::Result<Stream> {
+        let own =
+            self.view().credentials.clone().ok_or_else(|| io::Error::other("this host has not joined"))?;
+        self.secure(Carrier::Relayed(pipe), address, role, own).await
+    }
+
     async fn dial(&self, address: SocketAddr, role: Role, is_not_ready: bool) -> io::Result<Stream> {
         let tcp = open(address).await?;
         let (here, there) = (tcp.local_addr()?, tcp.peer_addr()?);
@@ -52,8 +77,18 @@ impl Trust {
             }
             return Ok(stream);
         };
-        let check = Check::new(Anchor::View(view), Some(role));
-        let made = handshake(tcp, address, role, &check, Some(&own)).await;
+        self.secure(Carrier::Tcp(tcp), address, role, own).await
+    }
+
+    async fn secure(
+        &self,
+        carrier: Carrier,
+        address: SocketAddr,
+        role: Role,
+        own: Arc<Credentials>,
+    ) -> io::Result<Stream> {
+        let check = Check::new(Anchor::View(self.view()), Some(role));
+        let made = handshake(carrier, address, role, &check, Some(&own)).await;
         if let Some(refusal) = check.refusal.get() {
             self.refuse_shown(*refusal, address, check.shown.get());
         }
@@ -69,7 +104,7 @@ impl Trust {
 /// If there is no connection; `PermissionDenied` if the server is not a metadata server of that cluster.
 pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
     let check = Check::new(Anchor::Token(token.authority), Some(Role::Mds));
-    let made = handshake(open(address).await?, address, Role::Mds, &check, None).await;
+    let made = handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
     if check.refusal.get() == Some(&Refusal::Foreign) {
         let text = format!(
             "server at {address} is of another cluster or authority than the token, which was not sent: check the address, or get a new \
@@ -87,17 +122,20 @@ async fn open(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 async fn handshake(
-    tcp: TcpStream,
+    carrier: Carrier,
     address: SocketAddr,
     role: Role,
     check: &Arc<Check>,
     own: Option<&Credentials>,
 ) -> io::Result<(Stream, Verified)> {
-    let here = tcp.local_addr()?;
+    let here = match &carrier {
+        Carrier::Tcp(tcp) => tcp.local_addr()?,
+        Carrier::Relayed(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+    };
     let config = check.client(own.map(|own| own.shown.clone())).map_err(io::Error::other)?;
     let name = ServerName::try_from(role.dns_name()).map_err(io::Error::other)?;
     // Boxed, because its kilobytes would be part of the future of every request that may have to connect.
-    let made = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, Socket::new(tcp))).await;
+    let made = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, Socket::new(carrier))).await;
     let tls = made.map_err(explain).map_err(|error| match check.refusal.get() {
         Some(refusal) => io::Error::new(
             io::ErrorKind::PermissionDenied,

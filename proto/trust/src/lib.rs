@@ -53,6 +53,9 @@ pub use stream::{ReadHalf, Stream, WriteHalf};
 pub use token::{Secret, SecretHash, Token};
 pub use trust::{OldKey, Settings, Trust, current, install};
 
+/// The first byte of TLS. Neither HTTP/2 nor our frames start with it.
+pub const TLS_HANDSHAKE: u8 = 0x16;
+
 /// Locks a mutex. No holder leaves its content half changed, so poison is ignored.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)

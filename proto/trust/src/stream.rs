@@ -25,7 +25,7 @@ macro_rules! pass_writes {
 
 mod secure;
 
-pub(crate) use secure::Socket;
+pub(crate) use secure::{Carrier, Socket};
 
 use crate::Peer;
 use crate::switch::{Side, Switch};
@@ -73,6 +73,14 @@ impl Stream {
     /// The address of this end.
     pub fn local_addr(&self) -> SocketAddr {
         self.here
+    }
+
+    /// Its socket, for the kernel's statistics; `None` if it is relayed.
+    pub fn tcp(&self) -> Option<&TcpStream> {
+        match &self.transport {
+            Transport::Plain(tcp) => Some(tcp),
+            Transport::Tls(tls) => tls.tcp(),
+        }
     }
 
     /// Whether it is encrypted.

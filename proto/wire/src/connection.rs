@@ -9,12 +9,14 @@ use crate::error::WireError;
 use crate::frame::{Frame, HEADER_BYTES, Head, Kind, crc32c};
 use crate::greeting::{Greeting, Identity, REASON_BYTES_MAX};
 use crate::outbox::{Closed, Outbox, TrySendError, WeakOutbox};
+use crate::tcp_info::{self, Segments};
 use crate::version::{self, PREFACE_BYTES, Version};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_trust::{Role, Stream, Trust};
 use spline_types::Level;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -25,6 +27,11 @@ pub const READ_BYTES: usize = 128 << 10;
 const READ_ROOM_MIN: usize = 48 << 10;
 /// A payload of at least this length that has not arrived yet is read into its own buffer, without a copy.
 const OWN_BUFFER_BYTES_MIN: usize = 16 << 10;
+
+/// The payload of a probe: more than a jumbo frame, so that it is lost where large packets are.
+static PROBE: [u8; 10 << 10] = [0; _];
+/// How often a server that reads no requests for now says that it is alive.
+const ALIVE_EVERY: Duration = Duration::from_millis(100);
 
 /// A connection that can be read and written by two tasks.
 pub trait Socket {
@@ -84,7 +91,9 @@ pub async fn introduce(
 ) -> Result<(FrameSender, FrameReceiver), WireError> {
     check_server(trust, stream.peer(), role, greeting.to.id)
         .map_err(|reason| WireError::Impostor { reason })?;
-    let (sender, receiver) = agree(stream).await?;
+    let socket = stream.tcp().map(AsRawFd::as_raw_fd);
+    let (sender, mut receiver) = agree(stream).await?;
+    receiver.socket = socket;
     greet(sender, receiver, greeting).await
 }
 
@@ -127,7 +136,7 @@ async fn agree(stream: impl Socket) -> Result<(FrameSender, FrameReceiver), Wire
 }
 
 /// Sends a greeting and waits for the peer's. Peers of version 1 have none.
-async fn greet(
+pub(crate) async fn greet(
     sender: FrameSender,
     mut receiver: FrameReceiver,
     greeting: &Greeting,
@@ -142,12 +151,14 @@ async fn greet(
             receiver.peer = Some(Greeting::decode(&answer.meta)?.from);
             Ok((sender, receiver))
         }
-        Kind::Refusal => {
-            let reason = String::from_utf8_lossy(&answer.meta[..answer.meta.len().min(REASON_BYTES_MAX)]);
-            Err(WireError::Refused { reason: reason.into_owned() })
-        }
+        Kind::Refusal => Err(refusal(&answer)),
         kind => Err(WireError::Malformed { what: "first frame is no greeting", value: kind as u64 }),
     }
+}
+
+pub(crate) fn refusal(frame: &Frame) -> WireError {
+    let reason = String::from_utf8_lossy(&frame.meta[..frame.meta.len().min(REASON_BYTES_MAX)]);
+    WireError::Refused { reason: reason.into_owned() }
 }
 
 /// Receives a greeting, and answers it or refuses the peer.
@@ -181,7 +192,7 @@ async fn let_in<T>(
     }
 }
 
-async fn say(sender: &FrameSender, kind: Kind, meta: Bytes) -> Result<(), WireError> {
+pub(crate) async fn say(sender: &FrameSender, kind: Kind, meta: Bytes) -> Result<(), WireError> {
     sender.send(Frame { kind, request: 0, meta, payload: Vec::new() }).await.map_err(|_| WireError::Truncated)
 }
 
@@ -210,6 +221,8 @@ pub async fn split(
             version,
             pongs,
             peer: None,
+            socket: None,
+            received: 0,
         },
     ))
 }
@@ -241,6 +254,23 @@ impl FrameSender {
     pub fn try_send(&self, frame: Frame) -> Result<(), TrySendError> {
         let header = self.header(&frame).ok_or(TrySendError::Closed)?;
         self.outbox.try_send(&header, frame.meta, frame.payload)
+    }
+
+    /// Queues a ping that fills several packets. If there is no room, the missing answer says as much.
+    pub fn probe(&self) {
+        let _ = self.try_send(Frame::of(Kind::Ping, Bytes::from_static(&PROBE)));
+    }
+
+    /// Waits a moment, and tells the peer that this side is alive. For a server that has enough requests, and so reads no pings either.
+    pub async fn keep_alive(&self) {
+        tokio::time::sleep(ALIVE_EVERY).await;
+        // A full queue has other signs of life.
+        let _ = self.try_send(Frame::of(Kind::Pong, Bytes::new()));
+    }
+
+    /// Ends the connection after the frames that are queued, although clones are left.
+    pub fn close(&self) {
+        self.outbox.close();
     }
 
     /// The newest level that both sides know. Meta is encoded in the versions of this level.
@@ -276,6 +306,9 @@ pub struct FrameReceiver {
     version: u16,
     pongs: WeakOutbox,
     peer: Option<Identity>,
+    /// Of a connection that this side has made. `read` keeps it open.
+    socket: Option<RawFd>,
+    received: u64,
 }
 
 impl std::fmt::Debug for FrameReceiver {
@@ -308,11 +341,25 @@ impl FrameReceiver {
             if frame.kind != Kind::Ping {
                 return Ok(Some(frame));
             }
-            if let Some(outbox) = self.pongs.upgrade() {
-                let pong = Frame { kind: Kind::Pong, meta: Bytes::new(), payload: Vec::new(), ..frame };
-                // If the queue is full or closed, the peer gets no answer, which tells it enough.
-                let _ = FrameSender { outbox, version: self.version }.try_send(pong);
-            }
+            let payload = if frame.payload_bytes() <= PROBE.len() { frame.payload } else { Vec::new() };
+            self.send_back(Frame { kind: Kind::Pong, request: frame.request, meta: Bytes::new(), payload });
+        }
+    }
+
+    /// What the kernel has counted of the segments that this side has sent. `None` unless this side has made the connection, directly.
+    pub fn segments(&self) -> Option<Segments> {
+        tcp_info::segments(self.socket?)
+    }
+
+    /// Bytes that have arrived, also of frames that are not complete.
+    pub(crate) fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// Sends a ping or its answer. If the queue is full or closed, the missing answer says as much.
+    pub(crate) fn send_back(&self, frame: Frame) {
+        if let Some(outbox) = self.pongs.upgrade() {
+            let _ = FrameSender { outbox, version: self.version }.try_send(frame);
         }
     }
 
@@ -332,8 +379,11 @@ impl FrameReceiver {
         loop {
             if let Some(partial) = &mut self.partial {
                 let missing = partial.head.payload_bytes - partial.payload.len();
-                if missing > 0 && self.read.read_buf(&mut (&mut partial.payload).limit(missing)).await? == 0 {
-                    return Err(WireError::Truncated);
+                if missing > 0 {
+                    match self.read.read_buf(&mut (&mut partial.payload).limit(missing)).await? {
+                        0 => return Err(WireError::Truncated),
+                        count => self.received += count as u64,
+                    }
                 }
                 if partial.payload.len() < partial.head.payload_bytes {
                     continue;
@@ -351,11 +401,10 @@ impl FrameReceiver {
             if room < READ_ROOM_MIN || self.buffer.capacity() < wanted {
                 self.buffer.reserve(wanted.max(READ_BYTES));
             }
-            if self.read.read_buf(&mut self.buffer).await? == 0 {
-                return match self.buffer.is_empty() {
-                    true => Ok(None),
-                    false => Err(WireError::Truncated),
-                };
+            match self.read.read_buf(&mut self.buffer).await? {
+                0 if self.buffer.is_empty() => return Ok(None),
+                0 => return Err(WireError::Truncated),
+                count => self.received += count as u64,
             }
         }
     }

@@ -34,12 +34,14 @@ pub enum Kind {
     RaftReply = 4,
     /// Checks that the peer is alive. The receiver's `connection` answers it and does not pass it on.
     Ping = 5,
-    /// The answer to a ping.
+    /// The answer to a ping, with its payload if that is short. Also a sign of life that nobody has asked for.
     Pong = 6,
     /// Identity of the sender, and the expected identity of the receiver. The first frame in each direction, from version 2 on.
     Greeting = 7,
     /// Sent instead of a greeting: the peer is refused and the connection ends.
     Refusal = 8,
+    /// Asks for a [relay](crate::relay), grants it, and carries its bytes. From version 5 on.
+    Relay = 9,
 }
 
 impl Kind {
@@ -54,6 +56,7 @@ impl Kind {
             6 => Self::Pong,
             7 => Self::Greeting,
             8 => Self::Refusal,
+            9 => Self::Relay,
             _ => return None,
         })
     }
@@ -73,6 +76,11 @@ pub struct Frame {
 }
 
 impl Frame {
+    /// A frame that belongs to no call, and has no meta.
+    pub(crate) fn of(kind: Kind, payload: Bytes) -> Self {
+        Self { kind, request: 0, meta: Bytes::new(), payload: vec![payload] }
+    }
+
     /// Bytes of the payload.
     pub fn payload_bytes(&self) -> usize {
         self.payload.iter().map(Bytes::len).sum()

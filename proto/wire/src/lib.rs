@@ -8,7 +8,7 @@
 //!
 //! Modules in the order in which a request meets them: [`chunk`] (its meta) → [`call`] → [`frame`] → [`outbox`] → [`connection`] →
 //! [`fault`] (on the way back). [`greeting`] identifies the two sides, [`version`] lists the changes between versions.
-//! [`access`] says who may connect.
+//! [`access`] says who may connect. [`relay`] is the way to a chunkserver that can not be reached directly.
 
 pub mod access;
 pub mod call;
@@ -19,10 +19,12 @@ pub mod frame;
 pub mod greeting;
 pub mod layered;
 pub mod outbox;
+pub mod relay;
 pub mod version;
 
 mod error;
 mod scheduling;
+mod tcp_info;
 
 pub use access::Door;
 pub use call::{CallError, Caller};
@@ -32,3 +34,4 @@ pub use frame::{Frame, Kind};
 pub use greeting::{Greeting, Identity, Party};
 pub use outbox::{Closed, TrySendError};
 pub use scheduling::yield_to_ready;
+pub use tcp_info::Segments;

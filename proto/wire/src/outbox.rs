@@ -71,7 +71,7 @@ struct Queue {
     writer_waits: bool,
     /// Some sender waits on `room`.
     sender_waits: bool,
-    /// All handles are dropped: write what is queued, then shut down.
+    /// It was closed, or all handles are dropped: write what is queued, then shut down.
     leaving: bool,
     /// The write half is closed.
     closed: bool,
@@ -162,6 +162,11 @@ impl Outbox {
         Ok(())
     }
 
+    /// Accepts no more messages. Those that are queued are still sent, then the write half is shut down.
+    pub fn close(&self) {
+        self.0.0.leave();
+    }
+
     /// Whether the write half is closed.
     pub fn is_closed(&self) -> bool {
         self.0.0.lock().closed
@@ -194,9 +199,7 @@ impl WeakOutbox {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        let mut queue = self.0.lock();
-        queue.leaving = true;
-        self.0.wake_writer(queue);
+        self.0.leave();
     }
 }
 
@@ -206,7 +209,7 @@ fn message_bytes(head: &[u8], meta: &Bytes, payload: &[Bytes]) -> usize {
 
 impl Queue {
     fn room_for(&self, bytes: usize) -> Result<(), TrySendError> {
-        if self.closed {
+        if self.closed || self.leaving {
             return Err(TrySendError::Closed);
         }
         // An empty queue accepts a message of any length.
@@ -228,6 +231,12 @@ impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         // No code that can panic runs while the lock is held, so the queue is consistent even if the lock is poisoned.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn leave(&self) {
+        let mut queue = self.lock();
+        queue.leaving = true;
+        self.wake_writer(queue);
     }
 
     fn wake_writer(&self, mut queue: MutexGuard<'_, Queue>) {

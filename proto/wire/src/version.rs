@@ -27,7 +27,7 @@ pub enum Version {
     V3 = 3,
     /// Chunk requests have eras.
     V4 = 4,
-    /// The frames of version 4.
+    /// Chunkservers relay connections, and answer heartbeats with their health.
     V5 = 5,
 }
 

@@ -5,6 +5,8 @@
 use super::book::Place;
 use super::usage::Usage;
 use crate::scrub::{Progress, Wanted};
+use spline_disk::DiskSpeed;
+use spline_raft::{Symptom, Thresholds};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -44,6 +46,10 @@ pub struct Report {
     pub running: Duration,
     /// Its systemd unit, if it has one.
     pub unit: String,
+    /// How fast its disk is.
+    pub speed: DiskSpeed,
+    /// Why it hands over its leaderships by itself.
+    pub symptom: Option<Symptom>,
 }
 
 /// Numbers by which the metadata server recognises lists that it has sent. 0: none, or a build that always sends them.
@@ -119,6 +125,10 @@ pub struct Orders {
     pub usage_wanted: Vec<CopysetId>,
     /// Orders about snapshots, for copysets that this server leads.
     pub eras: Vec<(CopysetId, EraOrder)>,
+    /// When disks and links count as bad.
+    pub thresholds: Thresholds,
+    /// This server should lead nothing that another one can.
+    pub is_demoted: bool,
 }
 
 /// An order about the snapshots of a volume.

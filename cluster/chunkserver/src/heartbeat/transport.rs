@@ -6,6 +6,7 @@ use super::book::{Place, Revision};
 use super::messages::{Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report};
 use crate::identity::Identity;
 use crate::scrub::{Progress, Wanted};
+use spline_raft::{Symptom, Thresholds};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
 use spline_rpc::leader::{Call, Failure, Leader, Repeat};
@@ -180,6 +181,14 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         first: report.is_first,
         running_ms: report.running.as_millis() as u64,
         unit: report.unit,
+        health: Some(pb::ServerHealth {
+            service_us: report.speed.recent.as_micros() as u64,
+            usual_service_us: report.speed.usual.as_micros() as u64,
+            busy: report.speed.is_busy,
+            silent_ms: report.speed.silent_for.as_millis() as u64,
+            disk_stalls: report.symptom == Some(Symptom::Disk),
+            reached_badly: report.symptom == Some(Symptom::Network),
+        }),
         level: report.level.get(),
         newest_level: Level::newest().get(),
         scrub: Some(scrub_of(&report.scrub)),
@@ -303,6 +312,13 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         eras: reply.era_orders.into_iter().filter_map(era_order_of).collect(),
         full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         level: Level::new(reply.level),
+        is_demoted: reply.demoted,
+        thresholds: reply.thresholds.map_or_else(Thresholds::default, |told| Thresholds {
+            stall_after: Duration::from_millis(told.stall_after_ms),
+            slow_above: Duration::from_micros(told.slow_above_us),
+            slow_factor: told.slow_factor,
+            loss_percent: told.loss_percent,
+        }),
         scrub: reply.scrub.map_or_else(Wanted::default, |scrub| Wanted {
             number: scrub.number,
             volume: (scrub.volume_id > 0).then(|| VolumeId::new(scrub.volume_id)),

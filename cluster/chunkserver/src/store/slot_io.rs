@@ -12,10 +12,12 @@ mod checksum_cache;
 mod checksum_changes;
 mod checksum_log;
 mod flusher;
+mod holds;
 mod metrics;
 mod write_buffer;
 
 pub use address::{Address, Page};
+pub use holds::Hold;
 pub use metrics::Metrics;
 
 use super::map::Slot;
@@ -29,6 +31,7 @@ use checksum_cache::{ChecksumCache, PAGE_COST};
 use checksum_log::ChecksumLog;
 use flusher::{Barrier, Flusher, ROUND_BLOCKS, ROUND_CHECKSUMS, ROUND_PAGES};
 use futures_util::future::{join, try_join_all};
+use holds::Holds;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use spline_disk::{AlignedBuffer, DiskQueue};
@@ -93,6 +96,7 @@ pub struct SlotIo {
     progress: Notify,
     /// What the flusher waits for.
     waits: Waits,
+    holds: Arc<Holds>,
 }
 
 struct Memory {
@@ -174,6 +178,7 @@ impl SlotIo {
             work: Notify::new(),
             progress: Notify::new(),
             waits: Waits::default(),
+            holds: Arc::default(),
         });
         io.queue.runtime().spawn(Flusher::new(Arc::clone(&io), log).run());
         Ok(io)
@@ -271,6 +276,11 @@ impl SlotIo {
             data.as_mut()[at.since(first) * BLOCK..][..BLOCK].copy_from_slice(&block);
         }
         Ok(Some((data.freeze(), sums?)))
+    }
+
+    /// Keeps what is put from now on in memory, until the result is dropped.
+    pub fn hold(&self) -> Hold {
+        self.holds.add()
     }
 
     /// Puts whole blocks into the write buffer, and sets their checksums.

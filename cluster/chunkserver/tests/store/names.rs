@@ -2,7 +2,7 @@
 
 use crate::audit::parts;
 use crate::change::Change;
-use crate::replica::{COPYSET, GROUP, Replica, STALE};
+use crate::replica::{COPYSET, GROUP, Replica, STALE, position};
 use crate::server::reboot;
 use crate::{alone, runtime, until};
 use bytes::Bytes;
@@ -61,6 +61,28 @@ fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
         write(&mut replica, Change::write(0, 4096, 2)).await;
         replica.checkpoint().await.expect("is durable");
         assert_eq!(*replica.last_access.borrow(), Some(AccessKind::Sync));
+    });
+}
+
+#[test]
+fn a_write_that_was_applied_early_reaches_no_slab_before_the_log_has_it() {
+    with_a_part(async |mut replica| {
+        replica.log(&[Change::write(0, 4096, 2)]).await;
+        let entry = replica.entries().pop().expect("is logged");
+        let hold =
+            replica.machine.hold(&[(position(entry.index), entry.command)]).expect("a write can be held");
+        replica.last_access.mark_unchanged();
+        replica.apply(replica.logged).await;
+
+        let last_access = replica.last_access.clone();
+        let mut checkpoint = std::pin::pin!(replica.checkpoint());
+        let early = tokio::time::timeout(std::time::Duration::from_millis(300), &mut checkpoint).await;
+        assert!(
+            early.is_err() && !last_access.has_changed().expect("is open"),
+            "the flusher has passed the log"
+        );
+        drop(hold);
+        checkpoint.await.expect("is durable");
     });
 }
 

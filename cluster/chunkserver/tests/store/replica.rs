@@ -209,6 +209,6 @@ impl Replica {
     }
 }
 
-fn position(index: u64) -> LogPosition {
+pub(crate) fn position(index: u64) -> LogPosition {
     LogPosition { term: 1, node: 1, index }
 }

@@ -1,13 +1,15 @@
 //! Connections to chunkservers, over which attempts are sent. Must never know what follows from an outcome.
 
+use crate::meta::RouteUpdate;
 use crate::retry::{Answer, Outcome};
 use bytes::Bytes;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
-use spline_types::{ChunkCommand, CopysetId};
+use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
 use spline_wire::chunk::{Reply, encode_request};
+use spline_wire::relay::Server;
 use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::{PoisonError, RwLock};
 use tokio::runtime::{self, Handle};
@@ -16,6 +18,8 @@ use tokio::time::Instant;
 /// Most chunkserver addresses that are remembered, and most connections: far more than a cluster has. If there are more, all are forgotten and connected again,
 /// so that old addresses do not accumulate.
 const ADDRESSES_MAX: usize = 16_384;
+/// Most chunkservers that are tried as relays to another.
+const RELAYS_MAX: usize = 4;
 
 /// Connections to the cluster's chunkservers, one to each for every runtime. So requests sent at the same time share a system call, and
 /// their answers arrive on the thread that waits for them.
@@ -30,6 +34,8 @@ struct Known {
     callers: HashMap<(SocketAddr, Role, runtime::Id), Caller>,
     /// Which chunkserver is expected at each address, if the metadata server has said so: an address may now belong to another one.
     greetings: HashMap<SocketAddr, Greeting>,
+    /// For each chunkserver, others that share a copyset with it; those that were learned last come first.
+    relays: HashMap<SocketAddr, Vec<SocketAddr>>,
 }
 
 impl Chunkservers {
@@ -60,12 +66,13 @@ impl Chunkservers {
         self.caller(to, Role::Chunkserver).connect(deadline).await;
     }
 
-    /// Records which chunkserver the metadata server expects at each address. Connections to any other there are dropped.
-    pub(super) fn know(&self, parties: &HashMap<SocketAddr, Party>, cluster: Option<ClusterId>) {
+    /// Records which chunkserver the metadata server expects at each address. Connections to any other there are dropped. Also
+    /// notes which ones can relay to each other.
+    pub(super) fn know(&self, update: &RouteUpdate, cluster: Option<ClusterId>) {
         let cluster = cluster.map_or_else(String::new, |cluster| cluster.as_str().to_owned());
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         known.make_room();
-        for (address, party) in parties {
+        for (address, party) in &update.parties {
             if known.greetings.get(address).is_some_and(|greeting| greeting.to == *party) {
                 continue;
             }
@@ -73,6 +80,24 @@ impl Chunkservers {
             known.greetings.insert(*address, Greeting { from, to: party.clone() });
             known.callers.retain(|(other, ..), _| other != address);
         }
+
+        for (_, (members, _)) in update.copysets.iter().filter(|(copyset, _)| **copyset != CopysetId::WORKERS)
+        {
+            known.note_copyset(&Vec::from_iter(
+                members.iter().filter_map(|id| update.addresses.get(id).copied()),
+            ));
+        }
+        known.callers.iter().for_each(|((to, ..), caller)| caller.set_relays(known.relays_to(*to)));
+    }
+
+    /// The chunkservers that are reached only by way of another, each with that one.
+    pub(super) fn relayed(&self) -> BTreeMap<ChunkserverId, ChunkserverId> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let pairs = known
+            .callers
+            .iter()
+            .filter_map(|((to, ..), caller)| Some((caller.relay()?, known.greetings.get(to)?.to.id)));
+        pairs.map(|(relay, target)| (ChunkserverId::new(target), ChunkserverId::new(relay))).collect()
     }
 
     /// Returns this runtime's caller. While that makes its first connection, one of another runtime does instead: those were connected in
@@ -100,15 +125,30 @@ impl Chunkservers {
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         known.make_room();
-        let Known { callers, greetings } = &mut *known;
-        let greeting = || greetings.get(&to).cloned().unwrap_or_default();
-        callers.entry(key).or_insert_with(|| Caller::to(role, to, greeting())).clone()
+        let new = Caller::to(role, to, known.greetings.get(&to).cloned().unwrap_or_default());
+        new.set_relays(known.relays_to(to));
+        known.callers.entry(key).or_insert(new).clone()
     }
 }
 
 impl Known {
+    fn note_copyset(&mut self, members: &[SocketAddr]) {
+        for member in members {
+            let relays = self.relays.entry(*member).or_default();
+            relays.retain(|relay| !members.contains(relay));
+            relays.splice(..0, members.iter().copied().filter(|other| other != member));
+            relays.truncate(RELAYS_MAX);
+        }
+    }
+
+    fn relays_to(&self, to: SocketAddr) -> Vec<Server> {
+        let server =
+            |addr: &SocketAddr| Some(Server { addr: *addr, greeting: self.greetings.get(addr)?.clone() });
+        self.relays.get(&to).into_iter().flatten().filter_map(server).collect()
+    }
+
     fn make_room(&mut self) {
-        if self.callers.len().max(self.greetings.len()) >= ADDRESSES_MAX {
+        if self.callers.len().max(self.greetings.len()).max(self.relays.len()) >= ADDRESSES_MAX {
             *self = Self::default();
         }
     }

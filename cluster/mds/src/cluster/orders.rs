@@ -78,6 +78,8 @@ pub struct Orders {
     pub reclaims: Vec<(CopysetId, VolumeId)>,
     /// Chunkservers without room for another chunk.
     pub full: Vec<ChunkserverId>,
+    /// It should lead nothing that another one can.
+    pub is_demoted: bool,
     /// The check of its disk that it should make.
     pub scrub: Option<Check>,
     /// Identify `book` and `assignments`. A list is empty if the chunkserver has it already.
@@ -112,6 +114,7 @@ pub fn orders(
     let mut orders = Orders {
         interval: config.heartbeat,
         book: book(state),
+        is_demoted: topology.demotion(id, now).is_some(),
         full: state.chunkservers().map(|server| server.id).filter(|id| topology.is_full(*id)).collect(),
         ..Orders::default()
     };

@@ -14,7 +14,7 @@ use crate::refusal::Refusal;
 use crate::scheduler::view::server_state;
 use crate::state::MetaState;
 use crate::state::record::Chunkserver;
-use crate::topology::{Heartbeat, ServerState, Topology};
+use crate::topology::{Cause, Heartbeat, ServerState, Topology};
 use spline_types::Level;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -56,6 +56,8 @@ pub struct ServerStatus {
     pub host: String,
     /// Up, down or gone.
     pub state: ServerState,
+    /// Why it should lead nothing.
+    pub demoted: Option<Cause>,
     /// Its last report.
     pub report: Heartbeat,
     /// Time since that.
@@ -144,6 +146,7 @@ impl Cluster {
             row: row.clone(),
             host: host.to_owned(),
             state: state_of(&scene, row),
+            demoted: topology.demotion(row.id, scene.now).map(|demotion| demotion.cause),
             report: topology.last_report(row.id).cloned().unwrap_or_default(),
             silent_for: scene.silent_for(row.id),
             share: survey.shares.get(&row.id).copied().unwrap_or_default(),

@@ -6,10 +6,11 @@
 use super::Config;
 use crate::state::MetaState;
 use serde_json::Value;
+use spline_types::Level;
 use std::collections::BTreeMap;
 
 /// The keys.
-const KEYS: [&str; 9] = [
+const KEYS: [&str; 14] = [
     "copysets",
     "replicas",
     "scatter_width",
@@ -19,10 +20,22 @@ const KEYS: [&str; 9] = [
     "down_after",
     "rebuild_after",
     "operators_max",
+    "stall_after",
+    "slow_above",
+    "slow_factor",
+    "loss_percent",
+    "demote_for",
 ];
+/// So many of them are known before level 4. A build fails to lead if one is stored that it does not know.
+const OLDER_KEYS: usize = 9;
 
 /// Values by key, as people write them.
 pub type Settings = BTreeMap<String, String>;
+
+/// Whether a setting may be stored in a cluster of this level.
+pub(crate) fn may_be_stored(key: &str, level: Level) -> bool {
+    level >= Level::WORKERS || KEYS[..OLDER_KEYS].contains(&key)
+}
 
 impl Config {
     /// The values that are about the cluster.

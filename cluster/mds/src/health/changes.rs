@@ -79,6 +79,11 @@ fn remedied(kind: &str) -> &str {
         "no_certificate" => "the leading metadata server has a certificate",
         "replacing" => "the replacement of the authority waits for nobody",
         "key_missing" => "the metadata servers have the authority's key",
+        "guest_waits" => "no gateway reports a request that waits",
+        "hanging_disk" => "no disk hangs",
+        "slow_disk" => "no disk counts as slow",
+        "bad_network" => "no chunkserver counts as badly reached",
+        "relayed" => "all gateways reach their chunkservers directly",
         other => other,
     }
 }

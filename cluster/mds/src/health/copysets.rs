@@ -21,9 +21,12 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
         let text = "this metadata server has just started and has not heard from every chunkserver yet; try again in some seconds";
         condition.warn(Writes::Unknown, "starting", text.to_owned());
     } else if waiting > 0 {
+        let remedy = match survey.with(Trouble::Hangs).is_empty() {
+            true => "start the chunkservers that are down, or repair the network between them",
+            false => "bring back the disks that hang, and any chunkserver that is down",
+        };
         let text = format!(
-            "reads and writes wait in {waiting} of {total} copysets, which have no leader or no majority: start the \
-             chunkservers that are down, or repair the network between them"
+            "reads and writes wait in {waiting} of {total} copysets, which have no leader or no majority: {remedy}"
         );
         condition.warn(Writes::Wait, "unavailable", text);
     }

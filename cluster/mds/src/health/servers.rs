@@ -58,8 +58,8 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
     );
     warn("address", &lost, text);
     let text = format!(
-        "{} up, but the others can not reach it: set advertise in its configuration to an address that they can reach, or open \
-         the firewall between them",
+        "{} up, but the others can not reach it: set advertise in its configuration to an address that they can reach, open \
+         the firewall between them, or check its MTU",
         are(&out_of_reach)
     );
     warn("out_of_reach", &out_of_reach, text);

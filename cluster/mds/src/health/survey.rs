@@ -18,6 +18,7 @@ pub(super) enum Trouble {
     Lost,
     Gone,
     Down,
+    Hangs,
     Stopped,
     NoAddress,
     OutOfReach,
@@ -32,6 +33,7 @@ impl Trouble {
             Self::Lost => format!("chunkserver {member} has lost its replica, which is being rebuilt"),
             Self::Gone => format!("chunkserver {member} is gone"),
             Self::Down => format!("chunkserver {member} is down"),
+            Self::Hangs => format!("the disk of chunkserver {member} hangs"),
             Self::Stopped => {
                 format!("the replica on chunkserver {member} has failed, see its log and restart it")
             }
@@ -151,6 +153,7 @@ fn trouble(
         _ if is_lost => Trouble::Lost,
         ServerState::Gone => Trouble::Gone,
         ServerState::Down => Trouble::Down,
+        ServerState::Up if topology.hangs_for(member, now).is_some() => Trouble::Hangs,
         ServerState::Up if topology.has_stopped(id, member) => Trouble::Stopped,
         ServerState::Up if server.address.is_none() => Trouble::NoAddress,
         ServerState::Up if topology.is_out_of_reach(id, members, member, now) => Trouble::OutOfReach,
@@ -269,9 +272,10 @@ impl Survey {
         }
         let is_due = |(id, trouble): &&(ChunkserverId, Trouble)| match trouble {
             Trouble::Lost | Trouble::Gone | Trouble::AwaitsSnapshot => true,
-            Trouble::Down
+            Trouble::Down | Trouble::Hangs
                 if scene.maintained_for(*id).is_zero()
-                    && scene.silent_for(*id) >= scene.config.rebuild_after =>
+                    && scene.topology.hangs_for(*id, scene.now).unwrap_or(scene.silent_for(*id))
+                        >= scene.config.rebuild_after =>
             {
                 true
             }

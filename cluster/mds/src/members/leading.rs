@@ -3,7 +3,7 @@
 use super::seats::{Seats, Step, node_of};
 use super::{CARD_LIFE, Card, Members};
 use crate::command::Command;
-use crate::config::Settings;
+use crate::config::{Settings, may_be_stored};
 use crate::context::Context;
 use crate::refusal::Refusal;
 use crate::state::MetaState;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// How often the leader looks at the group. That also keeps its term alive.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A leader hands over if it has applied nothing for so long although it could. Its disk hangs then.
+/// A leader hands over if it has applied nothing for so long although it could. Raft notices a log that hangs sooner.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// Longest wait for a step. One that has lost its majority is planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
@@ -77,7 +77,9 @@ impl Members {
             check_clients(context)?;
             let config =
                 context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
-            log(context, MemberCommand::Set(config.settings())).await?;
+            let (mut settings, level) = (config.settings(), context.ledger.peek(MetaState::level));
+            settings.retain(|key, _| may_be_stored(key, level));
+            log(context, MemberCommand::Set(settings)).await?;
             log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
         }
         log(context, MemberCommand::Join(card.store.clone(), card.address)).await?;
@@ -123,6 +125,13 @@ impl Members {
             context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
         let config = before.with(&changes).map_err(Refusal::invalid)?;
         config.check().map_err(Refusal::invalid)?;
+        let level = context.ledger.peek(MetaState::level);
+        if let Some(key) = changes.keys().find(|key| !may_be_stored(key, level)) {
+            return Err(Refusal::precondition(format!(
+                "this setting needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster \
+                 upgrade`, then try again: key={key} level={level}"
+            )));
+        }
         context.ledger.peek(|state| config.may_follow(&before, state)).map_err(Refusal::precondition)?;
         tracing::info!(?changes, "settings change, as an operator has asked");
         log(context, MemberCommand::Set(changes)).await?;
@@ -198,13 +207,17 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the gauges, and hands over if the disk hangs, until the task is aborted. Never waits for the disk.
+    /// Sets the gauges and raft's thresholds, and hands over if the tables hang, until the task is aborted. Never waits for the disk.
     pub async fn keep_watch(self: Arc<Self>) {
         let mut moved = (None, Instant::now());
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
             self.terms.metrics.members(leads.then(|| Seats::of(&self.group)).as_ref());
+            if let Ok(config) = self.terms.ledger.peek(|state| self.terms.config.with(state.settings())) {
+                self.host.set_thresholds(config.thresholds());
+            }
+
             let status = self.group.status();
             let applied = status.applied.map(|applied| applied.index);
             let could = self

@@ -1,5 +1,5 @@
 //! Spreads leadership. A chunkserver that leads far more than its share hands over some of it, a few copysets at a time. One that is
-//! drained, maintained or out of the others' reach hands over all of it, whatever else is going on.
+//! drained, demoted, maintained or out of the others' reach hands over all of it, whatever else is going on.
 
 use super::round::Round;
 use super::{CopysetView, Limits, Operator, View};
@@ -24,7 +24,7 @@ const ROUNDING: f64 = 1e-6;
 
 /// Writes that need new space might wait on a leader that is full.
 fn should_lead(view: &View, id: ChunkserverId) -> bool {
-    view.server_is(id, |server| server.takes_replicas() && !server.full)
+    view.server_is(id, |server| server.takes_leaders() && !server.full)
 }
 
 /// The fair share of leadership of each chunkserver, in proportion to its replicas.
@@ -32,7 +32,7 @@ fn shares(view: &View) -> BTreeMap<ChunkserverId, f64> {
     let mut shares = BTreeMap::new();
     for copyset in view.copysets.iter().filter(|copyset| copyset.leader.is_some()) {
         let able =
-            || copyset.members.iter().filter(|id| view.server_is(**id, |server| server.takes_replicas()));
+            || copyset.members.iter().filter(|id| view.server_is(**id, |server| server.takes_leaders()));
         let part = 1.0 / able().count() as f64;
         able().for_each(|member| *shares.entry(*member).or_insert(0.0) += part);
     }
@@ -70,8 +70,8 @@ pub(super) fn evacuate(round: &mut Round) {
         let must_go = !view.takes_part(copyset, from)
             || copyset.suspected.contains(&from)
             || view.server_is(from, |server| server.is_maintained);
-        // Two members that are drained must not hand over to each other for ever.
-        if (must_go || view.server_is(from, |server| server.is_draining))
+        // Two members that are drained or demoted must not hand over to each other for ever.
+        if (must_go || view.server_is(from, |server| server.is_draining || server.is_demoted))
             && let Some(to) = heir(round, copyset, from).filter(|to| must_go || should_lead(view, *to))
         {
             transfer(round, copyset, from, to);

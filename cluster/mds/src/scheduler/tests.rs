@@ -31,6 +31,7 @@ pub(super) fn server(zone: &str) -> ServerView {
         is_draining: false,
         is_maintained: false,
         is_old: false,
+        is_demoted: false,
     }
 }
 
@@ -255,6 +256,16 @@ fn balancing_gives_its_turn_to_a_repair() {
     view.copysets[..2].iter_mut().for_each(|copyset| copyset.change = Some(moving(4, 3, Balance)));
     view.copysets[2].missing = ids(&[2]);
     assert_eq!(view.planned(), [1, 2].map(|raw| Operator::Cancel(CopysetId::new(raw), Cause::Repair)));
+}
+
+#[test]
+fn a_demoted_chunkserver_leads_only_if_no_healthy_member_can() {
+    let mut view = view("abc", 1);
+    view.at(1).is_demoted = true;
+    view.at(2).is_demoted = true;
+    assert_eq!(view.planned(), [transfer(1, 3)]);
+    view.at(3).is_demoted = true;
+    assert_eq!(view.planned(), []);
 }
 
 #[test]

@@ -31,9 +31,9 @@ pub struct View {
 pub struct ServerView {
     /// Its failure zone.
     pub zone: String,
-    /// Up, down or gone.
+    /// Up, down or gone. One whose disk hangs counts as down.
     pub state: ServerState,
-    /// Time since its last message.
+    /// Time since its last message, or since its disk began to hang.
     pub silent_for: Duration,
     /// Time since it came up.
     pub up_for: Duration,
@@ -55,6 +55,8 @@ pub struct ServerView {
     pub is_maintained: bool,
     /// Its build can only replace one replica by another.
     pub is_old: bool,
+    /// Its disk or its network is far worse than the others'.
+    pub is_demoted: bool,
 }
 
 /// A copyset at one moment.
@@ -111,6 +113,11 @@ impl ServerView {
         self.state == ServerState::Up && !self.is_draining && !self.is_maintained
     }
 
+    /// Whether it should have its share of leaders.
+    pub fn takes_leaders(&self) -> bool {
+        self.takes_replicas() && !self.is_demoted
+    }
+
     fn of(server: &Chunkserver, host: &str, topology: &Topology, now: Instant, now_ms: u64) -> Self {
         let id = server.id;
         // A new leader goes by the logged silence only when the chunkserver had the time to report to it.
@@ -118,11 +125,13 @@ impl ServerView {
             server.silent_since_ms > 0 && topology.server(id).is_none() && !topology.is_starting(now);
         let logged =
             Duration::from_millis(if is_logged { now_ms.saturating_sub(server.silent_since_ms) } else { 0 });
+        let hangs_for = topology.hangs_for(id, now);
         Self {
             zone: server.zone.clone(),
             host: host.to_owned(),
-            state: server_state(server.gone, topology.is_up(id, now)),
-            silent_for: topology.silent_for(id, now).max(logged),
+            state: server_state(server.gone, topology.is_up(id, now) && hangs_for.is_none()),
+            silent_for: hangs_for.unwrap_or(topology.silent_for(id, now).max(logged)),
+            is_demoted: topology.demotion(id, now).is_some(),
             up_for: topology.up_for(id, now),
             age: Duration::from_millis(now_ms.saturating_sub(server.registered_ms))
                 .max(topology.up_for(id, now)),

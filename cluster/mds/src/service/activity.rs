@@ -1,16 +1,18 @@
 //! The service `Activity`: gateways and chunkservers report what they do, and `spline top` asks for the busiest.
 
 use super::Service;
+use super::cluster::legible;
 use crate::activity::{Reports, Watchers};
 use crate::state::MetaState;
-use crate::topology::Topology;
+use crate::topology::{GatewayReport, Topology, VolumeWait};
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
+use spline_types::{ChunkserverId, CopysetId, VolumeId};
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
 /// Most bytes of a report. A gateway names about 512 volumes at most, each in less than 400 bytes.
@@ -67,12 +69,37 @@ impl pb::activity_server::Activity for Service {
         .await
     }
 
+    async fn report_waits(
+        &self,
+        request: Request<pb::GatewayWaits>,
+    ) -> Result<Response<pb::ActivityReceipt>, Status> {
+        let (who, told) = (Who::of(&request), request.into_inner());
+        let term = self.term().await?;
+        self.serve("activity.report_waits", async {
+            let pair = |pair: &pb::Relayed| {
+                (ChunkserverId::new(pair.chunkserver_id), ChunkserverId::new(pair.relay_id))
+            };
+            let report = GatewayReport {
+                gateway: legible(told.gateway),
+                host: who
+                    .host
+                    .map(|host| host.name.to_string())
+                    .or(who.address.map(|address| address.to_string())),
+                waits: told.waits.iter().map(volume_wait).collect(),
+                relayed: told.relayed.iter().map(pair).collect(),
+            };
+            term.context.topology().report_gateway(report, Instant::now());
+            Ok(pb::ActivityReceipt::default())
+        })
+        .await
+    }
+
     async fn report_disk(
         &self,
         request: Request<pb::DiskActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         let (who, report) = (Who::of(&request), request.into_inner());
-        let id = spline_types::ChunkserverId::new(report.chunkserver_id);
+        let id = ChunkserverId::new(report.chunkserver_id);
         crate::hosts::check_owner(&self.term().await?.context, &who, id)?;
         self.post("activity.report_disk", |posted, now| posted.disks.put(report.chunkserver_id, report, now))
             .await
@@ -100,6 +127,16 @@ impl pb::activity_server::Activity for Service {
             })
         })
         .await
+    }
+}
+
+fn volume_wait(told: &pb::VolumeWait) -> VolumeWait {
+    VolumeWait {
+        volume: VolumeId::new(told.volume_id),
+        time: Duration::from_millis(told.waiting_ms),
+        copyset: told.copyset.map(CopysetId::new),
+        silent: (told.chunkserver_id > 0).then(|| ChunkserverId::new(told.chunkserver_id)),
+        is_unreached: told.unreached,
     }
 }
 

@@ -11,7 +11,8 @@ use crate::hosts;
 use crate::ledger::Revision;
 use crate::refusal::Refusal;
 use crate::state::MetaState;
-use crate::topology::{Heartbeat, ReplicaReport, Topology, Unsound};
+use crate::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
+use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
@@ -92,6 +93,7 @@ impl pb::cluster_server::Cluster for Service {
                 is_first: asked.first,
                 running: Duration::from_millis(asked.running_ms),
                 unit: legible(asked.unit),
+                health: asked.health.map(health),
                 newest_level: Level::new(asked.newest_level),
                 lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
                 refusals: asked.refusals.into_iter().take(REFUSALS_MAX).map(legible).collect(),
@@ -119,6 +121,7 @@ impl pb::cluster_server::Cluster for Service {
                 history: now.history,
                 revision: now.index,
                 level,
+                thresholds: Some(thresholds(term.context.config.thresholds())),
                 era_orders: era_orders.into_iter().map(super::eras::copyset_order).collect(),
                 ..heartbeat_reply(orders)
             })
@@ -233,6 +236,27 @@ fn scrub_report(report: pb::ScrubReport) -> Report {
     }
 }
 
+fn health(told: pb::ServerHealth) -> HealthReport {
+    HealthReport {
+        service_time: Duration::from_micros(told.service_us),
+        usual: Duration::from_micros(told.usual_service_us),
+        is_busy: told.busy,
+        silent_for: Duration::from_millis(told.silent_ms),
+        symptom: told.disk_stalls.then_some(Symptom::Disk).or(told.reached_badly.then_some(Symptom::Network)),
+    }
+}
+
+fn thresholds(
+    Thresholds { stall_after, slow_above, slow_factor, loss_percent }: Thresholds,
+) -> pb::Thresholds {
+    pb::Thresholds {
+        stall_after_ms: millis(stall_after),
+        slow_above_us: slow_above.as_micros() as u64,
+        slow_factor,
+        loss_percent,
+    }
+}
+
 fn unsound(found: pb::Unsound) -> Unsound {
     Unsound { blocks: found.damaged_blocks, chunks: found.differing_chunks, is_complete: found.complete }
 }
@@ -261,7 +285,7 @@ fn raw(ids: &[ChunkserverId]) -> Vec<u32> {
 }
 
 /// A text from another process, without control characters that could disturb a terminal.
-fn legible(text: String) -> String {
+pub(super) fn legible(text: String) -> String {
     text.chars().filter(|c| !c.is_control()).take(REFUSAL_CHARS_MAX).collect()
 }
 
@@ -335,6 +359,7 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
             .collect(),
         full_chunkservers: raw(&orders.full),
         scrub: orders.scrub.map(check),
+        demoted: orders.is_demoted,
         ..Default::default()
     }
 }

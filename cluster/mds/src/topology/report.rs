@@ -1,5 +1,6 @@
-//! What a chunkserver says in a heartbeat. Plain data, made by [`crate::service`].
+//! What chunkservers and gateways report. Plain data, made by [`crate::service`].
 
+use super::HealthReport;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
@@ -32,6 +33,36 @@ pub struct Heartbeat {
     pub running: Duration,
     /// Its systemd unit, if it has told one.
     pub unit: String,
+    /// Its disk and network; `None` for an older build.
+    pub health: Option<HealthReport>,
+}
+
+/// What a gateway's requests wait for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GatewayReport {
+    /// Its id.
+    pub gateway: String,
+    /// Its host, if that is known.
+    pub host: Option<String>,
+    /// The oldest request of each volume that waits.
+    pub waits: Vec<VolumeWait>,
+    /// Chunkservers that it reaches only by way of another, each with that one.
+    pub relayed: Vec<(ChunkserverId, ChunkserverId)>,
+}
+
+/// A request that waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeWait {
+    /// Its volume.
+    pub volume: VolumeId,
+    /// For how long.
+    pub time: Duration,
+    /// Its copyset; `None` if it waits for a metadata server.
+    pub copyset: Option<CopysetId>,
+    /// The last chunkserver that has not answered it.
+    pub silent: Option<ChunkserverId>,
+    /// There was no connection to that one.
+    pub is_unreached: bool,
 }
 
 /// What the checks of a chunkserver have found and could not put right.

@@ -13,6 +13,9 @@
 //!   command payloads, each in order.
 //! - Beats and appends may end with a byte 1: their leader relies on half of the lease. Builds that do not know the byte ignore
 //!   it, and promise the whole lease.
+//! - The body of the reply to beats, from level 4 on: service time in µs u32 | demoted u8 | unreached hosts u32 …
+
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use spline_types::{Level, Versions};
@@ -22,7 +25,8 @@ use super::{
     DecodeError, Reader, decode_entry, encode_entry, put_optional_leader, put_optional_log_id, put_stored,
     put_vote, stored,
 };
-use crate::command::{GroupId, LogCommand, NodeId};
+use crate::command::{GroupId, HostId, LogCommand, NodeId};
+use crate::health::PeerHealth;
 use crate::promise::Lease;
 use crate::types::{
     AppendRequest, Entry, LeaderId, SnapshotMeta, TransferRequest, Vote, VoteRequest, VoteResponse,
@@ -43,6 +47,8 @@ pub(crate) const BEATS_MAX: usize = 4096;
 const BEAT_BYTES: usize = 36;
 /// Most items a snapshot may list: as many as fit into a frame.
 const ITEMS_MAX: usize = 8 << 20;
+/// Most hosts that a peer names as unreached. It shares groups with fewer.
+const UNREACHED_MAX: usize = 256;
 /// Longest reason in a refusal, bytes.
 const REASON_MAX: usize = 512;
 
@@ -113,8 +119,8 @@ pub(crate) enum Reply {
     Installed(Vote),
     /// Refused, with a reason for the log.
     Refused(String),
-    /// Beats: accepted, except those at these positions.
-    Heard { refused: Vec<u32> },
+    /// Beats: accepted, except those at these positions. Older builds tell no health.
+    Heard { refused: Vec<u32>, health: Option<PeerHealth> },
 }
 
 impl Request {
@@ -264,6 +270,23 @@ fn numbers(payload: &[u8], what: &'static str, most: usize) -> Result<Vec<u32>, 
     Ok(payload.chunks_exact(4).map(number).collect())
 }
 
+fn put_health(meta: &mut BytesMut, health: &PeerHealth) {
+    meta.put_u32_le(health.service_time.as_micros().try_into().unwrap_or(u32::MAX));
+    meta.put_u8(health.is_demoted.into());
+    health.unreached.iter().take(UNREACHED_MAX).for_each(|host| meta.put_u32_le(host.0));
+}
+
+fn health(reader: &mut Reader<'_>) -> Result<Option<PeerHealth>, DecodeError> {
+    if reader.0.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(PeerHealth {
+        service_time: Duration::from_micros(reader.u32("service time")?.into()),
+        is_demoted: reader.flag("demoted")?,
+        unreached: numbers(reader.0, "unreached", UNREACHED_MAX)?.into_iter().map(HostId).collect(),
+    }))
+}
+
 fn put_candidacy(meta: &mut BytesMut, request: &VoteRequest) {
     put_vote(meta, &request.vote);
     put_optional_log_id(meta, request.last_log_id.as_ref());
@@ -351,7 +374,12 @@ impl Reply {
                 put_optional_log_id(&mut meta, response.last_log_id.as_ref());
             }
             Reply::Needs(items) => put_numbers(&mut payload, items.into_iter()),
-            Reply::Heard { refused } => put_numbers(&mut payload, refused.into_iter()),
+            Reply::Heard { refused, health } => {
+                if let Some(health) = health.filter(|_| level >= Level::WORKERS) {
+                    put_health(&mut meta, &health);
+                }
+                put_numbers(&mut payload, refused.into_iter());
+            }
             Reply::Refused(reason) => {
                 let end = reason.floor_char_boundary(REASON_MAX);
                 meta.put_slice(&reason.as_bytes()[..end]);
@@ -394,7 +422,10 @@ impl Reply {
             7 => Reply::ItemWritten,
             8 => Reply::Installed(reader.vote()?),
             9 => Reply::Refused(String::from_utf8_lossy(reader.0).into_owned()),
-            10 => Reply::Heard { refused: numbers(&frame.into_payload(), "positions", BEATS_MAX)? },
+            10 => Reply::Heard {
+                health: health(&mut reader)?,
+                refused: numbers(&frame.into_payload(), "positions", BEATS_MAX)?,
+            },
             value => return Err(DecodeError::Value { what: "reply", value: value.into() }),
         })
     }

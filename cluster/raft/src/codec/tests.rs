@@ -109,8 +109,21 @@ fn golden_beats() {
     let replicas = le(TO.node.0) + &le(2);
     let beats = [le4(7), replicas.clone(), le(5), le(0), le4(9), replicas, le(6), le(300)].concat();
     assert_eq!(hex(&frame.into_payload()), beats);
-    let reply = Reply::Heard { refused: vec![1] }.into_frame(1, LEVEL);
+    let reply = Reply::Heard { refused: vec![1], health: None }.into_frame(1, LEVEL);
     assert_eq!((hex(&reply.meta), hex(&reply.into_payload())), ("030a".to_owned(), le4(1)));
+}
+
+#[test]
+fn golden_health_is_told_only_to_builds_that_know_it() {
+    let service_time = std::time::Duration::from_micros(300);
+    let health =
+        crate::health::PeerHealth { service_time, is_demoted: true, unreached: vec![crate::HostId(7)] };
+    let reply = Reply::Heard { refused: Vec::new(), health: Some(health) };
+    assert_eq!(hex(&reply.clone().into_frame(1, Level::SNAPSHOTS).meta), "030a");
+
+    let frame = reply.clone().into_frame(1, Level::WORKERS);
+    assert_eq!(hex(&frame.meta), format!("030a{}01{}", le4(300), le4(7)));
+    assert_eq!(Reply::from_frame(frame).unwrap(), reply);
 }
 
 #[test]
@@ -167,7 +180,7 @@ fn every_message_comes_back_as_it_went() {
         Reply::ItemWritten,
         Reply::Installed(vote(6, 3)),
         Reply::Refused("no such group".to_owned()),
-        Reply::Heard { refused: vec![7, 9] },
+        Reply::Heard { refused: vec![7, 9], health: None },
     ];
     for reply in replies {
         assert_eq!(Reply::from_frame(reply.clone().into_frame(1, LEVEL)).unwrap(), reply);

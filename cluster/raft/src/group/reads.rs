@@ -119,7 +119,7 @@ impl Group {
         if !self.member.is_running() {
             return Err(ProposeError::Stopped);
         }
-        if self.member.state() == ServerState::Leader {
+        if self.member.state() == ServerState::Leader && !self.is_withdrawn() {
             return Ok(());
         }
         self.member.metrics.reads_refused.inc();

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use super::peers::Peer;
 use crate::clock::Moment;
-use crate::codec::message::{BEATS_MAX, Beat, Reply, Request, To};
+use crate::codec::message::{BEATS_MAX, Beat, Reply};
 use crate::command::GroupId;
+use crate::health::PeerHealth;
 use crate::member::Member;
 use crate::promise::Lease;
 use crate::pulse::poke;
@@ -23,6 +24,13 @@ use crate::types::LeaderId;
 /// A follower that refuses a heartbeat but accepted something this recently needs none from openraft. It only
 /// lags a little behind a stream of entries.
 const HEARD_LATELY: Duration = Duration::from_millis(200);
+/// No heartbeat follows one that has been without any answer for so long, and for `ANSWER_PAUSE` more. A leader that hears nothing would
+/// otherwise keep its followers from electing another.
+const UNRESPONSIVE: Duration = Duration::from_millis(200);
+/// Time to read the answers that have arrived while this process was paused.
+const ANSWER_PAUSE: Duration = Duration::from_millis(20);
+/// Pause between probes on a link that has lost packets. Without requests, it would take a minute to learn how many.
+const PROBE_PAUSE: Duration = Duration::from_millis(10);
 
 /// A group that this node leads, and the heartbeat for one of its followers.
 #[derive(Clone)]
@@ -36,13 +44,20 @@ pub(crate) struct Led {
 pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
     // If the peer can not be reached now, the next heartbeat tries again.
     let Ok(link) = peer.link().await else { return };
+    if link.unresponsive_for() >= UNRESPONSIVE {
+        tokio::time::sleep(ANSWER_PAUSE).await;
+        if link.unresponsive_for() >= UNRESPONSIVE {
+            return;
+        }
+    }
+
     for led in led.chunks(BEATS_MAX) {
         let beats = led.iter().map(|led| led.beat).collect();
         let begun = Moment::now();
         let lately = begun.before(HEARD_LATELY);
-        let reply = link.call(To::default(), Request::Beats(beats, Lease::Half), limit).await;
+        let reply = link.beat(beats, limit).await;
         let refused: HashSet<u32> = match reply {
-            Ok(Reply::Heard { refused }) => refused.into_iter().collect(),
+            Ok(Reply::Heard { refused, .. }) => refused.into_iter().collect(),
             // The peer does not know heartbeats of this kind.
             Ok(_) => (0..led.len() as u32).collect(),
             Err(_) => return,
@@ -59,14 +74,28 @@ pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
     }
 }
 
-/// Sends an empty message that `peer` must answer. A peer that is silent for `limit` counts as lost.
+/// Sends a large message that `peer` must answer, and more of them for `limit` if packets get lost. A peer that is silent for `limit`
+/// counts as lost.
 pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
-    if let Ok(link) = peer.link().await {
-        // The answer has no content, because no heartbeats were sent.
-        if link.call(To::default(), Request::Beats(Vec::new(), Lease::Half), limit).await.is_err() {
-            peer.note_silence(&link);
+    let Ok(link) = peer.link().await else { return };
+    let begun = Moment::now();
+    while begun.elapsed() < limit {
+        link.probe();
+        if link.beat(Vec::new(), limit).await.is_err() {
+            return peer.note_silence(&link);
         }
+        if !link.has_lost_packets() {
+            return;
+        }
+        tokio::time::sleep(PROBE_PAUSE).await;
     }
+}
+
+/// Asks `peer` for its health. One that does not tell any counts as healthy.
+pub(crate) async fn ask(peer: &Arc<Peer>, limit: Duration) -> Option<PeerHealth> {
+    let link = peer.live()?;
+    link.beat(Vec::new(), limit).await.ok()?;
+    link.health()
 }
 
 fn leader_of(beat: &Beat) -> LeaderId {
@@ -74,11 +103,16 @@ fn leader_of(beat: &Beat) -> LeaderId {
 }
 
 /// Answers heartbeats that leaders send to the groups that `find` returns.
-pub(crate) fn receive(find: impl Fn(GroupId) -> Option<Arc<Member>>, beats: &[Beat], lease: Lease) -> Reply {
+pub(crate) fn receive(
+    find: impl Fn(GroupId) -> Option<Arc<Member>>,
+    beats: &[Beat],
+    lease: Lease,
+    health: PeerHealth,
+) -> Reply {
     let is_heard = |beat: &Beat| {
         let member = find(beat.to.group).filter(|member| member.node == beat.to.node);
         member.is_some_and(|member| member.hears(leader_of(beat), lease, beat.committed))
     };
     let refused = (0..).zip(beats).filter(|(_, beat)| !is_heard(beat)).map(|(position, _)| position);
-    Reply::Heard { refused: refused.collect() }
+    Reply::Heard { refused: refused.collect(), health: Some(health) }
 }

@@ -13,16 +13,21 @@ use spline_trust::Role;
 use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting, Identity, Kind, Party};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::codec::message::{Reply, Request, To};
+use crate::codec::message::{Beat, Reply, Request, To};
 use crate::command::HostId;
+use crate::health::{PeerHealth, Thresholds};
 use crate::metrics::Metrics;
+use crate::network::loss::Loss;
 use crate::network::presence::Presence;
+use crate::promise::Lease;
 
 /// Longest wait for a connection. A peer on the same network answers much faster.
 const CONNECT_LIMIT: Duration = Duration::from_millis(800);
 /// A connection is cut if requests wait on it and nothing was heard for this long: the peer is suspended, or
 /// the network drops everything.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
+/// What a peer has said of its health counts for so long. It is asked each second.
+const HEALTH_FOR: Duration = Duration::from_secs(2);
 
 /// Where a host listens, and which host it is. If another host answers there, the connection is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +119,24 @@ impl Peers {
     /// The peers that were tried recently without an answer.
     pub(crate) fn lost(&self) -> Vec<HostId> {
         lock(&self.peers).iter().filter(|(_, peer)| peer.presence.is_lost()).map(|(host, _)| *host).collect()
+    }
+
+    /// The peers that this host reaches badly. None if that is most of them: then the fault is probably here.
+    pub(crate) fn unreached(&self, thresholds: &Thresholds) -> Vec<HostId> {
+        let peers = lock(&self.peers);
+        let tried = Vec::from_iter(
+            peers.iter().filter_map(|(host, peer)| Some((*host, peer.is_reached_badly(thresholds)?))),
+        );
+        let bad = Vec::from_iter(tried.iter().filter(|(_, is_bad)| *is_bad).map(|(host, _)| *host));
+        if 2 * bad.len() > tried.len() { Vec::new() } else { bad }
+    }
+
+    /// Whether any peer has said lately that it reaches `host` badly.
+    pub(crate) fn is_unreached(&self, host: HostId) -> bool {
+        lock(&self.peers)
+            .values()
+            .filter_map(|peer| peer.live()?.health())
+            .any(|health| health.unreached.contains(&host))
     }
 
     /// Cuts every connection.
@@ -213,7 +236,16 @@ impl Peer {
         }
     }
 
-    fn live(&self) -> Option<Arc<Link>> {
+    /// `None` if it was not tried lately.
+    fn is_reached_badly(&self, thresholds: &Thresholds) -> Option<bool> {
+        let is_away = self.presence.away_for().map(|time| time >= thresholds.stall_after);
+        let Some(link) = self.live() else { return is_away };
+        let is_lossy = lock(&link.loss).exceeds(thresholds.loss_percent, Instant::now());
+        Some(is_lossy || link.unresponsive_for() >= thresholds.stall_after)
+    }
+
+    /// The connection, if there is one.
+    pub(crate) fn live(&self) -> Option<Arc<Link>> {
         lock(&self.slot).link.clone().filter(|link| !link.broken.load(Ordering::Acquire))
     }
 
@@ -249,6 +281,11 @@ pub(crate) struct Link {
     /// Milliseconds from `started` to the sending of the first request since the peer was last heard; 0 if
     /// there is none.
     unheard_since: AtomicU64,
+    /// The same for the first heartbeat. Its answer needs no disk, so it tells of the network.
+    unresponsive_since: AtomicU64,
+    loss: Mutex<Loss>,
+    /// What the peer has last said of itself, and when.
+    health: Mutex<Option<(PeerHealth, Instant)>>,
 }
 
 impl Link {
@@ -266,6 +303,9 @@ impl Link {
             stop: tokio::sync::Notify::new(),
             started: Instant::now(),
             unheard_since: AtomicU64::new(0),
+            unresponsive_since: AtomicU64::new(0),
+            loss: Mutex::default(),
+            health: Mutex::default(),
         });
         let reading = link.clone();
         tokio::spawn(async move {
@@ -288,6 +328,8 @@ impl Link {
             match receiver.next().await {
                 Ok(Some(frame)) if frame.kind == Kind::RaftReply => {
                     self.unheard_since.store(0, Ordering::Relaxed);
+                    self.unresponsive_since.store(0, Ordering::Relaxed);
+                    lock(&self.loss).sample(Instant::now(), || receiver.segments());
                     presence.heard();
                     let waiter = lock(&self.waiting).remove(&frame.request);
                     match waiter {
@@ -301,6 +343,8 @@ impl Link {
                         None => {}
                     }
                 }
+                // The heartbeat behind the probe has an answer too.
+                Ok(Some(frame)) if frame.kind == Kind::Pong => {}
                 Ok(Some(frame)) => return format!("peer sent an unexpected frame, kind={:?}", frame.kind),
                 Ok(None) => return "closed by the peer".to_owned(),
                 Err(error) => return error.to_string(),
@@ -321,16 +365,54 @@ impl Link {
     }
 
     fn silent_for(&self) -> Duration {
-        match self.unheard_since.load(Ordering::Relaxed) {
+        self.age(&self.unheard_since)
+    }
+
+    /// For how long nothing has arrived although a heartbeat was sent.
+    pub(crate) fn unresponsive_for(&self) -> Duration {
+        self.age(&self.unresponsive_since)
+    }
+
+    fn age(&self, since: &AtomicU64) -> Duration {
+        match since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             since => self.started.elapsed().saturating_sub(Duration::from_millis(since)),
         }
     }
 
     fn sent(&self) {
+        self.begin(&self.unheard_since);
+    }
+
+    fn begin(&self, since: &AtomicU64) {
         let now = (self.started.elapsed().as_millis() as u64).max(1);
         // Only the first request since the peer was last heard sets this.
-        let _ = self.unheard_since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Sends a large message in both directions. Whatever follows it is answered only if it has arrived.
+    pub(crate) fn probe(&self) {
+        self.sender.probe();
+    }
+
+    /// Whether the connection has lost any packet lately.
+    pub(crate) fn has_lost_packets(&self) -> bool {
+        lock(&self.loss).is_any(Instant::now())
+    }
+
+    /// What the peer has lately said of itself.
+    pub(crate) fn health(&self) -> Option<PeerHealth> {
+        lock(&self.health).clone().filter(|(_, at)| at.elapsed() < HEALTH_FOR).map(|(health, _)| health)
+    }
+
+    /// Sends heartbeats, and waits at most `limit` for the answer.
+    pub(crate) async fn beat(&self, beats: Vec<Beat>, limit: Duration) -> Result<Reply, String> {
+        self.begin(&self.unresponsive_since);
+        let reply = self.call(To::default(), Request::Beats(beats, Lease::Half), limit).await?;
+        if let Reply::Heard { health, .. } = &reply {
+            *lock(&self.health) = health.clone().map(|health| (health, Instant::now()));
+        }
+        Ok(reply)
     }
 
     fn enter(&self, waiter: Waiter) -> Result<u64, String> {

@@ -85,6 +85,12 @@ impl Presence {
         away.as_ref().is_some_and(|away| away.told.is_some() && away.tried.elapsed() < TRIED_LATELY)
     }
 
+    /// For how long the peer has been away; `None` unless a recent attempt has failed.
+    pub(crate) fn away_for(&self) -> Option<Duration> {
+        let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);
+        away.as_ref().filter(|away| away.tried.elapsed() < TRIED_LATELY).map(|away| away.since.elapsed())
+    }
+
     /// How long to wait before the peer is tried again.
     pub(crate) fn pause(&self) -> Duration {
         let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);

@@ -157,8 +157,8 @@ impl Sending<'_> {
         }
     }
 
-    /// Notes that no more items follow. Proposals need not wait while the receiver installs them.
-    pub(super) fn all_sent(&mut self) {
+    /// From now on proposals do not wait for this transfer.
+    pub(super) fn stop_pacing(&mut self) {
         if std::mem::take(&mut self.is_pacing) {
             self.receivers.pacing.fetch_sub(1, Ordering::Relaxed);
             self.receivers.turn.notify_waiters();
@@ -179,7 +179,7 @@ impl Drop for Sending<'_> {
             receiver.transfers -= 1;
             receiver.moved = Instant::now();
         }
-        self.all_sent();
+        self.stop_pacing();
     }
 }
 

@@ -2,7 +2,7 @@
 //! to the proposers, and openraft's snapshot build makes a checkpoint.
 //!
 //! Only openraft's state machine task calls this, so only the last checkpoint's meta needs a lock.
-//! `log_before_chunk`: a batch is applied only after this replica's own log has it on disk.
+//! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's own log has it on disk.
 
 use std::convert::Infallible;
 use std::io;
@@ -97,8 +97,14 @@ impl Adapter {
 
     async fn flush(&mut self, batch: &mut Batch) -> io::Result<()> {
         let Some(last) = batch.commands.last().map(|(at, _)| *at) else { return Ok(()) };
-        self.log.wait_durable(last.index).await?;
         let count = batch.commands.len();
+        let is_awaited = batch.responders.iter().any(|(_, responder)| responder.is_some());
+        if is_awaited && self.log.hold_until_durable(last.index, || self.machine.hold(&batch.commands)) {
+            self.metrics.applied_early.inc_by(count as u64);
+        } else {
+            self.log.wait_durable(last.index).await?;
+        }
+
         let replayed = batch.commands.partition_point(|(at, _)| Some(at.index) <= self.replay_until);
         self.metrics.replayed.inc_by(replayed as u64);
         let answers = self.machine.apply(std::mem::take(&mut batch.commands)).await?;
@@ -209,7 +215,14 @@ impl RaftStateMachine<TypeConfig> for Adapter {
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let job = Mutex::new(Some(self.machine.begin_checkpoint()));
-        Builder { group: self.group, job, meta, log: self.log.clone(), metrics: self.metrics.clone() }
+        Builder {
+            group: self.group,
+            job,
+            meta,
+            last_command: self.log.applied(),
+            log: self.log.clone(),
+            metrics: self.metrics.clone(),
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
@@ -258,6 +271,8 @@ pub(crate) struct Builder {
     group: GroupId,
     job: Mutex<Option<Box<dyn CheckpointJob>>>,
     meta: SnapshotMeta,
+    /// It may have been applied early. A blank entry after it is not waited for: in a full log it needs the room that this checkpoint makes.
+    last_command: Option<LogPosition>,
     log: LogStore,
     metrics: Arc<Metrics>,
 }
@@ -268,6 +283,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
         let job = self.job.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
         let job = job.ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
+        if let Some(last) = self.last_command {
+            self.log.wait_durable(last.index).await?;
+        }
         if let Err(error) = job.run(to_checkpoint(&self.meta, self.log.level())).await {
             tracing::error!(group = %self.group, %error, "checkpoint failed, this replica stops");
             return Err(error);

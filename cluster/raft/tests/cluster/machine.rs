@@ -13,7 +13,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use spline_raft::{
-    Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource, StateMachine,
+    Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
+    StateMachine,
 };
 
 /// Register → (number of writes, index of the last one, value).
@@ -21,7 +22,7 @@ pub(crate) type Registers = BTreeMap<u64, (u64, u64, Bytes)>;
 
 /// What a test can read while the group runs.
 #[derive(Clone, Default)]
-pub(crate) struct Shared(pub(crate) Arc<Mutex<Registers>>, Arc<Ends>);
+pub(crate) struct Shared(pub(crate) Arc<Mutex<Registers>>, Arc<Ends>, Arc<()>);
 
 /// A fault that the next applied command causes.
 #[derive(Default)]
@@ -39,6 +40,11 @@ impl Shared {
     /// The next command that is applied here will fail.
     pub(crate) fn fail_next(&self) {
         self.1.by_error.store(true, Ordering::Relaxed);
+    }
+
+    /// How many holds raft keeps.
+    pub(crate) fn holds(&self) -> usize {
+        Arc::weak_count(&self.2)
     }
 
     pub(crate) fn value(&self, register: u64) -> Option<Bytes> {
@@ -101,6 +107,10 @@ impl StateMachine for Machine {
             };
             Ok(batch.into_iter().map(answer).collect())
         })
+    }
+
+    fn hold(&self, _batch: &[(LogPosition, LogCommand)]) -> Option<Hold> {
+        Some(Box::new(Arc::downgrade(&self.shared.2)))
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {

@@ -3,6 +3,7 @@
 mod full_log;
 mod machine;
 mod node;
+mod sick_disk;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -176,7 +176,11 @@ pub(crate) fn three(dirs: &[tempfile::TempDir]) -> Vec<Node> {
 /// Like [`three`], with a changed configuration.
 pub(crate) fn three_with(dirs: &[tempfile::TempDir], change: fn(&mut RaftConfig)) -> Vec<Node> {
     let start = |i: usize| Node::start_with(dirs[i].path().to_owned(), NodeId(i as u64 + 1), None, change);
-    let nodes: Vec<Node> = (0..3).map(start).collect();
+    bootstrap((0..3).map(start).collect())
+}
+
+/// Makes one group of new hosts and waits for a leader.
+pub(crate) fn bootstrap(nodes: Vec<Node>) -> Vec<Node> {
     let all: Vec<&Node> = nodes.iter().collect();
     introduce(&all);
     let members: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();

@@ -2,11 +2,11 @@
 
 use super::room::{Place, Source};
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
-use crate::stream::{Socket, first_byte};
+use crate::stream::{Carrier, Socket, first_byte};
 use crate::switch::End;
 use crate::tls::{Anchor, Check};
 use crate::view::Ground;
-use crate::{Peer, PeerKind, Rate, Refusal, Stream, Trust, local, lock};
+use crate::{Peer, PeerKind, Rate, Refusal, Stream, TLS_HANDSHAKE, Trust, local, lock};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -16,8 +16,6 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-/// The first byte of TLS. Neither HTTP/2 nor our frames start with it.
-const TLS_HANDSHAKE: u8 = 0x16;
 /// Time for a caller with TLS but no certificate. Its join must be synced on a majority, perhaps after an election.
 const JOIN_TIME: Duration = Duration::from_secs(10);
 /// Pauses before the kernel is asked again for a local user. A query fails while descriptors or memory are short.
@@ -37,7 +35,7 @@ pub(super) struct Arrival {
 enum Outcome {
     Known(Stream),
     /// It was refused, and an alert that says why is on its way.
-    Told(TcpStream),
+    Told(Carrier),
     Gone,
 }
 
@@ -116,11 +114,12 @@ impl Arrival {
         let Some(own) = view.credentials.clone() else {
             self.trust.refuse(Refusal::NotJoined, self.there);
             let _ = tcp.write_all(&NOT_JOINED_ALERT).await;
-            return Outcome::Told(tcp);
+            return Outcome::Told(Carrier::Tcp(tcp));
         };
         let check = Check::new(Anchor::View(view), None);
         let Ok(config) = check.server(&own) else { return self.refuse(Refusal::Handshake) };
-        match TlsAcceptor::from(Arc::new(config)).accept(Socket::new(tcp)).into_fallible().await {
+        match TlsAcceptor::from(Arc::new(config)).accept(Socket::new(Carrier::Tcp(tcp))).into_fallible().await
+        {
             Ok(tls) => {
                 let kind = check
                     .shown
@@ -140,7 +139,7 @@ impl Arrival {
                     }
                     _ => self.trust.refuse_saying(Refusal::Handshake, self.there, &explain(error)),
                 }
-                Outcome::Told(socket.tcp)
+                Outcome::Told(socket.carrier)
             }
         }
     }

@@ -7,7 +7,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
@@ -16,28 +16,49 @@ const READ_BYTES: usize = 128 << 10;
 /// Bytes that are encrypted for one system call. They still fit the processor's cache.
 const WRITE_BYTES: usize = 256 << 10;
 
+/// What carries the bytes of TLS.
+pub(crate) enum Carrier {
+    Tcp(TcpStream),
+    /// A pipe whose other end leads to the server by way of a relay.
+    Relayed(DuplexStream),
+}
+
+impl AsyncRead for Carrier {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Tcp(tcp) => Pin::new(tcp).poll_read(cx, to),
+            Self::Relayed(pipe) => Pin::new(pipe).poll_read(cx, to),
+        }
+    }
+}
+
+pass_writes!(Carrier, |this, cx, write| match this {
+    Carrier::Tcp(tcp) => write(Pin::new(tcp), cx),
+    Carrier::Relayed(pipe) => write(Pin::new(pipe), cx),
+});
+
 /// The socket below TLS. It has no buffer at first.
 pub(crate) struct Socket {
-    pub(crate) tcp: TcpStream,
+    pub(crate) carrier: Carrier,
     buffer: Vec<u8>,
     unread: Range<usize>,
 }
 
 impl Socket {
-    pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, buffer: Vec::new(), unread: 0..0 }
+    pub(crate) fn new(carrier: Carrier) -> Self {
+        Self { carrier, buffer: Vec::new(), unread: 0..0 }
     }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { tcp, buffer, unread } = self.get_mut();
+        let Self { carrier, buffer, unread } = self.get_mut();
         if buffer.is_empty() {
-            return Pin::new(tcp).poll_read(cx, to);
+            return Pin::new(carrier).poll_read(cx, to);
         }
         if unread.start == unread.end {
             let mut room = ReadBuf::new(buffer);
-            ready!(Pin::new(tcp).poll_read(cx, &mut room))?;
+            ready!(Pin::new(carrier).poll_read(cx, &mut room))?;
             *unread = 0..room.filled().len();
         }
         let bytes = to.remaining().min(unread.len());
@@ -47,7 +68,7 @@ impl AsyncRead for Socket {
     }
 }
 
-pass_writes!(Socket, |this, cx, write| write(Pin::new(&mut this.tcp), cx));
+pass_writes!(Socket, |this, cx, write| write(Pin::new(&mut this.carrier), cx));
 
 /// A connection after its handshake.
 pub(crate) struct Secure {
@@ -66,6 +87,13 @@ impl Secure {
             }
         }
         Self { tls, failed: None }
+    }
+
+    pub(super) fn tcp(&self) -> Option<&TcpStream> {
+        match &self.tls.get_ref().0.carrier {
+            Carrier::Tcp(tcp) => Some(tcp),
+            Carrier::Relayed(_) => None,
+        }
     }
 
     pub(super) async fn peek(&mut self) -> io::Result<Option<u8>> {

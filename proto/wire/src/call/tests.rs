@@ -1,7 +1,10 @@
 //! Tests of calls over loopback TCP: what each failure may claim.
 
 use super::*;
-use crate::greeting::Identity;
+use crate::connection::{self, FrameReceiver, FrameSender};
+use crate::error::WireError;
+use crate::greeting::{Identity, Party};
+use crate::relay;
 use tokio::net::TcpListener;
 
 fn later() -> Instant {
@@ -23,6 +26,15 @@ async fn accepted(listener: &TcpListener) -> (FrameSender, FrameReceiver) {
 
 async fn ask(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {
     caller.call(Kind::ChunkRequest, |_| Bytes::from_static(text.as_bytes()), Vec::new(), later()).await
+}
+
+async fn ask_until_sent(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {
+    loop {
+        match ask(caller, text).await {
+            Err(CallError::NotSent(_)) => tokio::time::sleep(Duration::from_millis(1)).await,
+            other => return other,
+        }
+    }
 }
 
 fn reply_to(request: Frame) -> Frame {
@@ -65,12 +77,7 @@ async fn nobody_there_is_not_sent_and_one_that_comes_is_found() {
         sender.send(reply_to(request)).await.expect("open");
         receiver.next().await.expect("clean end")
     });
-    let reply = loop {
-        match ask(&caller, "b").await {
-            Err(CallError::NotSent(_)) => tokio::task::yield_now().await,
-            other => break other,
-        }
-    };
+    let reply = ask_until_sent(&caller, "b").await;
     assert_eq!(reply.expect("answered").meta, "b");
     drop(caller);
     assert_eq!(server.await.expect("no panic"), None, "the connection ends with its last caller");
@@ -109,12 +116,14 @@ async fn a_silent_peer_ends_in_the_deadline_and_a_dead_one_in_a_new_connection()
     assert_eq!(silent, Err(CallError::Deadline));
     // The ping is not answered either, so the link ends and a call that waits is lost.
     assert!(matches!(ask(&caller, "x").await, Err(CallError::Lost(_))));
-    let (_second, lost) = tokio::join!(accepted(&listener), async {
-        caller
-            .call(Kind::Ping, |_| Bytes::new(), Vec::new(), Instant::now() + Duration::from_millis(50))
-            .await
-    });
-    assert_eq!(lost, Err(CallError::Deadline), "it was sent on the second connection");
+    let server = async {
+        let (sender, mut receiver) = accepted(&listener).await;
+        let request = receiver.next().await.expect("fine").expect("a frame");
+        sender.send(reply_to(request)).await.expect("open");
+        (sender, receiver)
+    };
+    let (_second, reply) = tokio::join!(server, ask_until_sent(&caller, "y"));
+    assert_eq!(reply.expect("answered").meta, "y");
     drop(first);
 }
 
@@ -134,7 +143,7 @@ async fn a_dropped_call_is_forgotten() {
         (sender, receiver)
     };
     let link = caller.0.current().expect("connected");
-    assert_eq!(link.shared.pending().calls.len(), 0);
+    assert_eq!(link.unanswered(), 0);
     // A late answer to it disturbs nobody.
     sender
         .send(Frame { kind: Kind::ChunkReply, request: 1, meta: Bytes::new(), payload: Vec::new() })
@@ -146,4 +155,100 @@ async fn a_dropped_call_is_forgotten() {
     };
     let (reply, ()) = tokio::join!(ask(&caller, "b"), server);
     assert_eq!(reply.expect("answered").meta, "b");
+}
+
+/// Answers each request with `name`.
+async fn answer_all(listener: TcpListener, name: &'static str) {
+    loop {
+        let (sender, mut receiver) = accepted(&listener).await;
+        tokio::spawn(async move {
+            while let Ok(Some(request)) = receiver.next().await {
+                let _ = sender.send(Frame { meta: name.into(), ..reply_to(request) }).await;
+            }
+        });
+    }
+}
+
+fn server(addr: SocketAddr, id: u32) -> Server {
+    Server { addr, greeting: Greeting { to: Party { id, ..Party::default() }, ..Greeting::default() } }
+}
+
+/// Starts a relay for one connection to chunkserver 1, which it finds at `target`.
+async fn start_relay(
+    target: SocketAddr,
+    needs_tls: bool,
+) -> (Server, tokio::task::JoinHandle<Result<(), WireError>>) {
+    let (listener, addr) = listener().await;
+    let serving = tokio::spawn(async move {
+        let (sender, mut receiver) = accepted(&listener).await;
+        let request = receiver.next().await.expect("fine").expect("a frame");
+        assert_eq!((request.kind, &request.meta[..]), (Kind::Relay, &b"\x01\0\0\0"[..]));
+        assert_eq!(relay::target_of(&request), Some(1));
+        relay::serve(&sender, receiver, Ok(target), needs_tls).await
+    });
+    (server(addr, 2), serving)
+}
+
+#[tokio::test]
+async fn a_peer_that_does_not_answer_is_called_through_a_relay_until_it_does() {
+    let ((direct, addr), (behind, behind_addr)) = (listener().await, listener().await);
+    tokio::spawn(answer_all(behind, "relayed"));
+    let (relay, relaying) = start_relay(behind_addr, false).await;
+    let caller = Caller::new(addr, server(addr, 1).greeting);
+    caller.set_relays(vec![relay]);
+
+    assert_eq!(ask_until_sent(&caller, "a").await.expect("answered").meta, "relayed");
+    while caller.relay() != Some(2) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    // The connections that were given up wait there too.
+    tokio::spawn(async move {
+        loop {
+            let (stream, _) = direct.accept().await.expect("accepts");
+            let accepted =
+                connection::accept(stream, &Identity::default(), Level::FIRST, Duration::from_secs(20)).await;
+            let Ok((sender, mut receiver)) = accepted else { continue };
+            while let Ok(Some(request)) = receiver.next().await {
+                let _ = sender.send(reply_to(request)).await;
+            }
+        }
+    });
+    while ask(&caller, "direct").await.expect("no call is lost").meta != "direct" {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(caller.relay(), None);
+    relaying.await.expect("no panic").expect("ends with the link");
+}
+
+#[tokio::test]
+async fn a_relay_passes_no_plain_text_for_a_caller_with_limited_rights() {
+    let (behind, addr) = listener().await;
+    let (relay, relaying) = start_relay(addr, true).await;
+    relay::connect(&relay, &server(addr, 1)).await.expect_err("is refused");
+    assert!(matches!(relaying.await.expect("no panic"), Err(WireError::NotForUs { .. })));
+
+    let (mut stream, _) = behind.accept().await.expect("the relay has connected");
+    assert_eq!(
+        tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await.expect("ends"),
+        0,
+        "no byte has passed"
+    );
+}
+
+#[tokio::test]
+async fn a_slow_peer_that_answers_pings_keeps_its_connection() {
+    let (listener, addr) = listener().await;
+    let caller = Caller(Peer::new(server(addr, 1), Role::Chunkserver, Duration::from_secs(1)));
+    let serving = async {
+        let (sender, mut receiver) = accepted(&listener).await;
+        let request = receiver.next().await.expect("fine").expect("a frame");
+        tokio::time::timeout(Duration::from_millis(1500), receiver.next())
+            .await
+            .expect_err("only pings come");
+        sender.send(reply_to(request)).await.expect("open");
+        (sender, receiver)
+    };
+    let (reply, _kept) = tokio::join!(ask(&caller, "a"), serving);
+    assert_eq!(reply.expect("answered").meta, "a");
 }

@@ -107,6 +107,7 @@ impl Flusher {
             io.measure(&memory);
             (memory.buffer.begin_round(), std::mem::take(&mut memory.barriers))
         };
+        io.holds.released().await;
 
         if !pages_first.is_empty() {
             let written = self.write_checksums(pages_first).await?;
@@ -139,6 +140,7 @@ impl Flusher {
         };
 
         let unlogged = io.memory().unlogged.replace(Vec::new()).unwrap_or_default();
+        io.holds.released().await;
         let mut rest = &unlogged[..];
         while !rest.is_empty() {
             let due = log.due_pages();
@@ -237,6 +239,7 @@ async fn write_page(io: &SlotIo, page: Page) -> Result<(), StoreError> {
     let mut data = AlignedBuffer::with_capacity(BLOCK);
     sums.iter().for_each(|sum| data.extend(&sum.to_le_bytes()));
 
+    io.holds.released().await;
     io.metrics.page_writes.inc();
     io.write(&slab, slab.sums_at(page.first_slot()), data.freeze()).await?;
     io.memory().sums.written(page, &sums);

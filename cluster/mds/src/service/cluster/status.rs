@@ -4,6 +4,7 @@ use super::raw;
 use crate::cluster::watch::{Left, ServerStatus, Status};
 use crate::health::survey::Health;
 use crate::service::millis;
+use crate::topology::Cause;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, Level};
 
@@ -26,13 +27,14 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
 }
 
 fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
-    let ServerStatus { row, host, state, report, silent_for, share, drain, maintained_for } = server;
+    let ServerStatus { row, host, state, demoted, report, silent_for, share, drain, maintained_for } = server;
     pb::ChunkserverStatus {
         id: row.id.get(),
         address: row.address.unwrap_or_default(),
         zone: row.zone,
         host,
         state: state.name().to_owned(),
+        health: demoted.map_or("ok", Cause::name).to_owned(),
         last_heartbeat_ms: millis(silent_for),
         capacity_bytes: report.capacity,
         used_bytes: report.used,

@@ -1,0 +1,74 @@
+//! The leader's disk hangs, and those of its followers do not.
+
+use std::time::Duration;
+
+use spline_disk::{Engine, IoThread};
+use spline_raft::{NodeId, Role, Symptom, Thresholds};
+use tokio::sync::watch;
+
+use crate::node::{Node, bootstrap, dirs, leader, until, write};
+
+/// Runs a test with a group of three, its leader first, and a switch that makes that one's disk hang.
+fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<bool>)) {
+    let dirs = dirs(3);
+    let disks = [(); 3].map(|()| (IoThread::start("io", Engine::Threads).unwrap(), watch::channel(false).0));
+    let start = |(at, (thread, hangs)): (usize, &(IoThread, watch::Sender<bool>))| {
+        let hangs = hangs.subscribe();
+        let queue = thread.queue().with_faults(move |access| {
+            let mut hangs = hangs.clone();
+            async move {
+                hangs.wait_for(|hangs| !hangs).await.map(|_| access.bytes).map_err(std::io::Error::other)
+            }
+        });
+        let node = Node::start_with(dirs[at].path().to_owned(), NodeId(at as u64 + 1), None, |config| {
+            config.wal.queue = Some(queue)
+        });
+        node.host.set_thresholds(Thresholds { stall_after, ..Thresholds::default() });
+        node
+    };
+    let nodes = bootstrap(disks.iter().enumerate().map(start).collect());
+
+    let mut all = Vec::from_iter(&nodes);
+    write(&all, 1, "old");
+    let at = leader(&all);
+    all.swap(0, at);
+    test(&all, &disks[at].1);
+    disks[at].1.send_replace(false);
+}
+
+#[test]
+fn a_write_that_the_followers_have_synced_is_answered_but_held_in_memory() {
+    with_group(Duration::from_hours(1), |nodes, hangs| {
+        hangs.send_replace(true);
+        nodes[0].propose(1, "new").expect("a majority has it");
+        assert_eq!(nodes[0].shared.value(1).unwrap(), "new");
+        assert!(nodes[0].shared.holds() > 0 && nodes[0].count("applied_early") > 0);
+
+        let group = nodes[0].group.clone();
+        let early = nodes[0]
+            .run(async move { tokio::time::timeout(Duration::from_millis(300), group.checkpoint()).await });
+        assert!(early.is_err(), "a checkpoint has passed the log");
+
+        hangs.send_replace(false);
+        until("the hold to end", || (nodes[0].shared.holds() == 0).then_some(()));
+    });
+}
+
+#[test]
+fn the_leader_hands_over_and_serves_no_stale_read() {
+    with_group(Thresholds::default().stall_after, |nodes, hangs| {
+        let group = nodes[0].group.clone();
+        let lease = nodes[0].run(async move { group.read_lease().await }).expect("it leads");
+        hangs.send_replace(true);
+        nodes[0].propose(2, "makes the disk's queue wait").expect("a majority has it");
+
+        write(&nodes[1..], 1, "new");
+        let group = nodes[0].group.clone();
+        assert!(!lease.still_held() && nodes[0].run(async move { group.read_lease().await }).is_err());
+        assert_eq!((nodes[0].role(), nodes[0].host.symptom()), (Role::Follower, Some(Symptom::Disk)));
+        nodes[0].propose(1, "refused").expect_err("it does not wait for its disk");
+
+        hangs.send_replace(false);
+        until("it to catch up", || (nodes[0].shared.value(1)? == "new").then_some(()));
+    });
+}
