@@ -5,6 +5,7 @@
 
 use anyhow::{Context, bail};
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 /// A workload.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,6 +149,59 @@ fn by_second(log: &str, seconds: u32) -> Option<Vec<f64>> {
         }
     }
     Some(all)
+}
+
+/// One request.
+#[derive(Clone, Copy, Debug)]
+pub struct Answer {
+    /// When it ended.
+    pub at: SystemTime,
+    /// Its latency.
+    pub took: Duration,
+}
+
+/// Like [`run`], but returns each request.
+///
+/// # Errors
+/// As [`run`].
+pub fn answers(uri: &str, workload: &Workload, span_bytes: u64, seconds: u64) -> anyhow::Result<Vec<Answer>> {
+    answers_of(command(uri, workload, span_bytes), seconds)
+}
+
+/// Like [`run_on_image`], but returns each request.
+///
+/// # Errors
+/// As [`run`].
+pub fn answers_of_image(
+    config: &str,
+    image: &str,
+    workload: &Workload,
+    span_bytes: u64,
+    seconds: u64,
+) -> anyhow::Result<Vec<Answer>> {
+    answers_of(image_command(config, image, workload, span_bytes), seconds)
+}
+
+fn answers_of(mut command: Command, seconds: u64) -> anyhow::Result<Vec<Answer>> {
+    let dir = tempfile::tempdir()?;
+    command.current_dir(dir.path()).args([
+        "--write_lat_log=run",
+        "--log_unix_epoch=1",
+        "--log_entries=1000000",
+        "--time_based",
+    ]);
+    job_of(command.arg(format!("--runtime={seconds}")))?;
+
+    let answer = |line: &str| {
+        let mut fields = line.split(", ").map(|field| field.parse().ok());
+        let (at_ms, took_ns) = (fields.next()??, fields.next()??);
+        Some(Answer {
+            at: SystemTime::UNIX_EPOCH + Duration::from_millis(at_ms),
+            took: Duration::from_nanos(took_ns),
+        })
+    };
+    let log = std::fs::read_to_string(dir.path().join("run_lat.1.log"))?;
+    log.lines().map(answer).collect::<Option<_>>().context("fio's log is not understood")
 }
 
 fn image_command(config: &str, image: &str, workload: &Workload, span_bytes: u64) -> Command {

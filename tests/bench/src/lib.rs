@@ -10,7 +10,7 @@
 //! cluster with it and other peers; [`counters`] and [`written`] count what that costs. [`exports`] starts many exports, [`peers`] the other
 //! servers. [`cpu`] reads processor times, [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
 //! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts and backups,
-//! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption.
+//! [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption, [`grey`] what one sick server costs.
 
 pub mod asking;
 pub mod ceph;
@@ -21,6 +21,7 @@ pub mod exports;
 pub mod failover;
 pub mod fio;
 pub mod floor;
+pub mod grey;
 pub mod guest;
 pub mod idle;
 pub mod large_cluster;

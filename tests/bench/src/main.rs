@@ -7,8 +7,8 @@ use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::rest::{self, Resting};
 use spline_bench::{
-    ceph, cpu, drain, failover, floor, guest, idle, large_cluster, large_disk, load, metadata, migration,
-    nbd_tls, replicated, snapshots, tls, upgrade,
+    ceph, cpu, drain, failover, floor, grey, guest, idle, large_cluster, large_disk, load, metadata,
+    migration, nbd_tls, replicated, snapshots, tls, upgrade,
 };
 use spline_harness::storage_daemon::Serving;
 use spline_harness::vhost::Shown;
@@ -32,12 +32,14 @@ struct Args {
     span: u64,
     /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph (images of Ceph RBD), replicated (our
     /// cluster beside Ceph and each --peer), sustained (minutes of random writes), failover (pauses when a leader is killed),
+    /// grey (one sick disk, link or host, beside Ceph; needs root),
     /// upgrade (pauses of guests when the gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of
     /// the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers (writes after a snapshot and reads of a
     /// clone, beside Ceph), nbd-tls, backups, migration or tls (the cost of encryption; at most five rounds of a second)
     #[arg(long)]
     engine: Option<String>,
-    /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster
+    /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and idle, only this engine: file or cluster.
+    /// For grey, only such faults
     #[arg(long, default_value = "")]
     workload: String,
     /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1 --filename=/dev/sdx'. Its first --span bytes are
@@ -167,6 +169,10 @@ fn main() -> anyhow::Result<()> {
     }
     if wanted("failover") {
         text += &failover::table(args.upgrades)?;
+    }
+    if wanted("grey") {
+        let run = replicated::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
+        text += &grey::section(&args.workload, &run)?;
     }
     if wanted("upgrade") {
         text += &upgrade::table(args.volumes, args.upgrades, &args.workload)?;

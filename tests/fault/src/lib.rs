@@ -8,6 +8,7 @@
 //! [`broken`] (builds that fail during an upgrade), [`disk`] (damages blocks), [`bays`] (swaps, replaces and fills disks).
 //! [`spread`] (writes that need new segments) → [`clients`] (of a cluster whose servers change), [`operator`] (drains and maintains).
 //! [`timeline`] (when a volume had which content) → [`stamps`] (clients of volumes with snapshots). [`certified`] (a cluster with TLS).
+//! [`grey`] (disks, links and hosts that hang or crawl).
 
 pub mod bays;
 pub mod block;
@@ -16,6 +17,7 @@ pub mod certified;
 pub mod clients;
 pub mod disk;
 pub mod failover;
+pub mod grey;
 pub mod guest;
 pub mod history;
 pub mod large;

@@ -32,10 +32,18 @@ impl Ceph {
     /// # Errors
     /// If Ceph is not installed, or the cluster does not start.
     pub fn start(replicas: usize) -> anyhow::Result<Self> {
+        Self::start_on(&vec![None; replicas])
+    }
+
+    /// Like [`Ceph::start`], with one replica for each of `disks`: the directory that gets its OSD's data, or the cluster's own.
+    ///
+    /// # Errors
+    /// As [`Ceph::start`].
+    pub fn start_on(disks: &[Option<&Path>]) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("spline-ceph-").tempdir()?;
         let mut ceph = Self { processes: Vec::new(), dir };
-        ceph.configure(replicas).context("`make system-tools` installs Ceph")?;
-        ceph.begin(replicas).with_context(|| ceph.log_tails())?;
+        ceph.configure(disks.len()).context("`make system-tools` installs Ceph")?;
+        ceph.begin(disks).with_context(|| ceph.log_tails())?;
         Ok(ceph)
     }
 
@@ -106,7 +114,7 @@ osd data = {dir}/osd.$id
         Ok(())
     }
 
-    fn begin(&mut self, replicas: usize) -> anyhow::Result<()> {
+    fn begin(&mut self, disks: &[Option<&Path>]) -> anyhow::Result<()> {
         let (config, keyring) = (self.config(), self.keyring());
         let path = |path: &Path| path.as_os_str().to_owned();
         std::fs::create_dir(self.dir.path().join("mon"))?;
@@ -115,11 +123,16 @@ osd data = {dir}/osd.$id
         let map = self.dir.path().join("monmap");
         monitor.args([OsString::from("--keyring"), path(&keyring), "--monmap".into(), path(&map)]).run()?;
         self.spawn("mon", "ceph-mon", "a")?;
-        for osd in 0..replicas {
+        for (osd, disk) in disks.iter().enumerate() {
             let (id, number) = (uuid()?, osd.to_string());
             self.ceph(&["osd", "create", &id, &number])?;
             let place = self.dir.path().join(format!("osd.{osd}"));
-            std::fs::create_dir(&place)?;
+            if let Some(disk) = disk {
+                std::fs::create_dir(disk.join("osd"))?;
+                std::os::unix::fs::symlink(disk.join("osd"), &place)?;
+            } else {
+                std::fs::create_dir(&place)?;
+            }
             std::fs::write(place.join("type"), "bluestore\n")?;
             let make = Tool::new("ceph-osd").args([OsString::from("-c"), path(&config)]);
             make.args(["-i", &number, "--mkfs", "--osd-uuid", &id, "--no-mon-config"]).run()?;

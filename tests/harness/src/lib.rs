@@ -11,7 +11,7 @@
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others, [`metrics`] reads metrics, [`proxy`] delays
 //! or cuts connections, [`partition`] cuts a server off,
-//! [`small_disk`] is a disk that can be filled, [`wait`] waits for a condition, [`stalls`] collects how long clients
+//! [`small_disk`] is a disk that can be filled or frozen, [`throttle`] slows it, [`wait`] waits for a condition, [`stalls`] collects how long clients
 //! waited. [`rounds`] reads `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`.
 
 pub mod binaries;
@@ -37,6 +37,7 @@ pub mod rounds;
 pub mod small_disk;
 pub mod stalls;
 pub mod storage_daemon;
+pub mod throttle;
 pub mod tool;
 pub mod vhost;
 pub mod virtio;

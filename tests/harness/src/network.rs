@@ -61,6 +61,34 @@ impl Namespace {
         outcome
     }
 
+    /// Its address.
+    pub fn address(&self) -> Ipv4Addr {
+        self.address
+    }
+
+    /// Drops the packets from other hosts that match a `rule` of nftables, until [`Namespace::pass_packets`] for this `table`.
+    ///
+    /// # Errors
+    /// If nft is missing or fails.
+    pub fn drop_packets(&self, table: &str, rule: &str) -> anyhow::Result<()> {
+        self.nft(&format!(
+            "add table inet {table}; add chain inet {table} in {{ type filter hook input priority 0; }}; \
+             add rule inet {table} in iif eth0 {rule} drop"
+        ))
+    }
+
+    /// Removes the rules of a table, if there are any.
+    ///
+    /// # Errors
+    /// If nft is missing or fails.
+    pub fn pass_packets(&self, table: &str) -> anyhow::Result<()> {
+        self.nft(&format!("add table inet {table}; delete table inet {table}"))
+    }
+
+    fn nft(&self, commands: &str) -> anyhow::Result<()> {
+        self.within(|| Tool::new("nft").args([commands]).run().map(drop))
+    }
+
     fn new(number: u8) -> anyhow::Result<Self> {
         let maker = std::thread::spawn(|| {
             // SAFETY: only a table of descriptors is unsafe to unshare, and this thread keeps that of the process.

@@ -236,12 +236,20 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
-    /// Asks the process to end (SIGTERM) and waits for it.
+    /// Asks the process to end (SIGTERM).
+    ///
+    /// # Errors
+    /// If it does not run.
+    pub fn ask_to_end(&self) -> anyhow::Result<()> {
+        self.signal(Signal::TERM)
+    }
+
+    /// Asks the process to end and waits for it.
     ///
     /// # Errors
     /// If it has not ended within `limit`.
     pub fn terminate(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
-        self.signal(Signal::TERM)?;
+        self.ask_to_end()?;
         self.wait_for_end(limit)
     }
 

@@ -1,4 +1,4 @@
-//! A small file system in a file behind a loop device, which a test can fill. Needs root.
+//! A small file system in a file behind a loop device, which a test can fill or freeze. Needs root.
 
 use crate::tool;
 use anyhow::{Context, ensure};
@@ -44,6 +44,18 @@ impl SmallDisk {
     /// # Errors
     /// As [`SmallDisk::mount`].
     pub fn mount_as(bytes: u64, file_system: FileSystem, sector_bytes: u32) -> anyhow::Result<Self> {
+        Self::mount_with(bytes, file_system, &format!("--sector-size={sector_bytes}"))
+    }
+
+    /// Like [`SmallDisk::mount`], without the page cache between the device and the machine's disk.
+    ///
+    /// # Errors
+    /// As [`SmallDisk::mount`].
+    pub fn mount_direct(bytes: u64) -> anyhow::Result<Self> {
+        Self::mount_with(bytes, FileSystem::Ext4, "--direct-io=on")
+    }
+
+    fn mount_with(bytes: u64, file_system: FileSystem, device_option: &str) -> anyhow::Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "this test mounts a file system on a loop device: run it as root"
@@ -55,15 +67,11 @@ impl SmallDisk {
 
         let (mkfs, options): (_, &[&str]) = match file_system {
             // Reserve no blocks for root, because the processes under test run as root.
-            FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-F", "-m", "0"]),
+            FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "lazy_journal_init"]),
             FileSystem::Xfs => ("mkfs.xfs", &["-q"]),
         };
-        let device = tool::run(
-            Command::new("losetup")
-                .args(["--find", "--show", &format!("--sector-size={sector_bytes}")])
-                .arg(&image),
-        )
-        .context("this test needs loop devices: modprobe loop, or a container that may use /dev/loop*")?;
+        let device = tool::run(Command::new("losetup").args(["--find", "--show", device_option]).arg(&image))
+            .context("this test needs loop devices: modprobe loop, or a container that may use /dev/loop*")?;
         let made = tool::run(Command::new(mkfs).args(options).arg(device.trim()))
             .context("`make system-tools` installs mkfs");
         let made = made.and_then(|_| tool::run(Command::new("mount").arg(device.trim()).arg(&mounted)));
@@ -75,6 +83,15 @@ impl SmallDisk {
     /// Where it is mounted.
     pub fn path(&self) -> &Path {
         &self.mounted
+    }
+
+    /// Makes all writes hang, for as long as the result lives.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn freeze(&self) -> anyhow::Result<Frozen> {
+        tool::run(Command::new("fsfreeze").arg("--freeze").arg(&self.mounted))?;
+        Ok(Frozen(self.mounted.clone()))
     }
 
     /// Fills the file system completely with one file.
@@ -133,6 +150,18 @@ impl Drop for SmallDisk {
         // Unmounting also frees the loop device.
         if let Err(error) = tool::run(Command::new("umount").arg("-l").arg(&self.mounted)) {
             eprintln!("can not unmount: {error:#}");
+        }
+    }
+}
+
+/// See [`SmallDisk::freeze`].
+#[derive(Debug)]
+pub struct Frozen(PathBuf);
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        if let Err(error) = tool::run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0)) {
+            eprintln!("can not unfreeze: {error:#}");
         }
     }
 }

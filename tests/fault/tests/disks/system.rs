@@ -2,4 +2,5 @@
 
 mod disk_full;
 mod file_systems;
+mod grey;
 mod random_faults;

@@ -1,0 +1,272 @@
+//! The other grey failures, those of the other servers, random ones, and what must not count as one.
+
+use super::{DEPTH, SOME, until_demoted, with_sick_chunkserver};
+use anyhow::{Context, Result, ensure};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use serde_json::Value;
+use spline_fault::grey::{Fault, Plan, Site, VOLUME};
+use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::{Export, Tool, rounds, wait_until};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+fn is_demoted_by(fault: Fault, health: &str) -> Result<()> {
+    with_sick_chunkserver(Plan::default(), fault, |site, _, sick, _| until_demoted(site, sick, health))
+}
+
+fn three_metadata_servers() -> Plan {
+    Plan { metadata_servers: 3, ..Plan::default() }
+}
+
+#[test]
+fn a_disk_that_hangs_below_the_file_system_is_drained() -> Result<()> {
+    with_sick_chunkserver(
+        Plan { chunkservers: 4, ..Plan::default() },
+        Fault::DeviceHangs,
+        |site, _, sick, id| {
+            until_demoted(site, sick, "hanging_disk")?;
+            site.spline(&["cluster", "drain", id, "--wait", "90s"]).map(drop)
+        },
+    )
+}
+
+#[test]
+fn a_disk_that_hangs_for_long_is_rebuilt() -> Result<()> {
+    let plan =
+        Plan { chunkservers: 4, mds_config: "copysets = 6\nrebuild_after = '8s'\n", ..Plan::default() };
+    with_sick_chunkserver(plan, Fault::DeviceHangs, |site, _, sick, _| {
+        site.until("its replicas to be rebuilt", |status| site.row(status, sick)["copysets"] == 0).map(drop)
+    })
+}
+
+#[test]
+fn leaders_leave_disks_of_any_slowness() -> Result<()> {
+    [2, 100].into_iter().try_for_each(|iops| is_demoted_by(Fault::DiskSlow(iops), "slow_disk"))
+}
+
+#[test]
+fn leaders_leave_a_host_that_is_reached_badly() -> Result<()> {
+    [Fault::PortClosed, Fault::PacketLoss(5)]
+        .into_iter()
+        .try_for_each(|fault| is_demoted_by(fault, "bad_network"))
+}
+
+#[test]
+fn leaders_leave_a_host_that_does_not_answer() -> Result<()> {
+    [Fault::Suspended, Fault::Deaf, Fault::PeersCut].into_iter().try_for_each(|fault| {
+        with_sick_chunkserver(Plan::default(), fault, |site, _, sick, id| {
+            let names_it =
+                |status: &Value| status["warnings"].to_string().contains(&format!("chunkserver {id}"));
+            site.until("others to lead", |status| {
+                site.row(status, sick)["leaders"] == 0 && status["exit"] == 0 && names_it(status)
+            })
+            .map(drop)
+        })
+    })
+}
+
+#[test]
+fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server() -> Result<()> {
+    Fault::ALL.into_iter().filter(|fault| *fault != Fault::PeersCut).try_for_each(|fault| {
+        Site::with(three_metadata_servers(), |site| {
+            site.spline(&["volume", "resize", VOLUME, "8G"])?;
+            let (load, group) = (site.load(DEPTH)?, site.spline(&["mds", "status"])?);
+            let members = group["members"].as_array().context("no members")?;
+            let leader = members.iter().find(|member| member["role"] == "leader").context("no leader")?;
+            let sick = site
+                .nodes
+                .iter()
+                .position(|node| leader["address"] == node.address())
+                .context("no such host")?;
+            let mut client = wait_until("the new size", RECOVERY_LIMIT, || {
+                Ok(Some(Connection::open(&site.export().socket, VOLUME, RECOVERY_LIMIT)?)
+                    .filter(|it| it.size() == 8 << 30))
+            })?;
+
+            site.begin(sick, fault)?;
+            let begun = Instant::now();
+            for segment in 1..8 {
+                client.succeed(Kind::Write, segment << 30, 4096, &[7; 4096])?;
+            }
+            eprintln!("{fault}: seven allocations took {:.1?}", begun.elapsed());
+            load.wait_for_progress(SOME)?;
+
+            site.heal(sick)?;
+            load.finish().map(drop)
+        })
+        .with_context(|| fault.to_string())
+    })
+}
+
+#[test]
+fn a_gateway_needs_no_disk_and_reports_that_it_reaches_no_chunkserver() -> Result<()> {
+    Site::with(Plan::default(), |site| {
+        let (load, gateway) = (site.load(DEPTH)?, site.gateway());
+        for fault in [Fault::FileSystemHangs, Fault::DeviceHangs, Fault::PacketLoss(5)] {
+            site.begin(gateway, fault)?;
+            load.wait_for_progress(10 * SOME)?;
+            site.heal(gateway)?;
+        }
+
+        site.chunkservers().try_for_each(|at| site.begin(at, Fault::GatewayCut))?;
+        let status = site
+            .until_warned("guest_waits", &[VOLUME, &format!("the firewall between gateway{gateway} and")])?;
+        ensure!(status["exit"] == 3, "{status}");
+        site.chunkservers().try_for_each(|at| site.heal(at))?;
+        load.finish().map(drop)
+    })
+}
+
+#[test]
+fn a_restored_volume_is_read_whatever_ails_one_of_two_workers() -> Result<()> {
+    Site::with(Plan::default(), |site| {
+        let workers = [site.add("worker", "")?, site.add("worker", "")?];
+        let store = site.dir().join("store");
+        std::fs::create_dir(&store)?;
+        wait_until("a worker", RECOVERY_LIMIT, || {
+            site.spline(&["backup", "store", "add", "local", &store.to_string_lossy()]).map(Some)
+        })?;
+        let mut history = site.load(DEPTH)?.finish()?;
+        let backup = site.spline(&["backup", "create", VOLUME])?;
+        site.spline(&["backup", "restore", backup["id"].as_str().context("no id")?, "lazy", "--lazy"])?;
+        let export = Export::start(site.dir(), &site.dir().join("gateway.sock"), "lazy", false)?;
+
+        for fault in [Fault::DeviceHangs, Fault::GatewayCut, Fault::LargePacketsLost, Fault::Suspended] {
+            for sick in workers {
+                site.begin(sick, fault)?;
+                let begun = Instant::now();
+                workload::verify(&export.socket, "lazy", &mut history).with_context(|| fault.to_string())?;
+                eprintln!("{fault}: the reads took {:.1?}", begun.elapsed());
+                site.heal(sick)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The leader of each copyset. Fails if a chunkserver is demoted.
+fn leaders_if_healthy(site: &Site) -> Result<Vec<Value>> {
+    let status = site.status()?;
+    let is_healthy = |at| matches!(site.row(&status, at)["health"].as_str(), None | Some("ok" | ""));
+    ensure!(site.chunkservers().all(is_healthy), "a false alarm: {status}");
+    Ok(status["copysets"].as_array().into_iter().flatten().map(|copyset| copyset["leader"].clone()).collect())
+}
+
+#[test]
+fn nothing_moves_if_all_disks_are_slow() -> Result<()> {
+    Site::with(Plan::default(), |site| {
+        let load = site.load(DEPTH)?;
+        let before = leaders_if_healthy(site)?;
+        site.chunkservers().try_for_each(|at| site.begin(at, Fault::DiskSlow(10)))?;
+        for _ in 0..30 {
+            load.wait_for_progress(10)?;
+            ensure!(leaders_if_healthy(site)? == before, "leaders have moved");
+        }
+        site.chunkservers().try_for_each(|at| site.heal(at))?;
+        load.finish().map(drop)
+    })
+}
+
+#[test]
+fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Result<()> {
+    let time = rounds::soak_time(Duration::from_secs(90))? / 3;
+    Site::with(Plan { chunkservers: 4, ..Plan::default() }, |site| {
+        let (load, is_over) = (site.load(workload::DEPTH)?, AtomicBool::new(false));
+        let fio = Tool::new("fio").args([
+            "--name=load",
+            "--ioengine=nbd",
+            "--rw=randrw",
+            "--bssplit=4k/60:64k/30:1m/10",
+            "--iodepth=32",
+        ]);
+        let fio = fio.args(["--time_based", "--size=768M"]).args([
+            format!("--uri={}", site.export().uri()),
+            format!("--offset={EXPORT_BYTES}"),
+            format!("--runtime={}", time.as_secs()),
+        ]);
+        let lost = site.chunkservers().start;
+        let id = site.row(&site.status()?, lost)["id"].to_string();
+
+        std::thread::scope(|scope| {
+            for _ in 0..std::thread::available_parallelism()?.get() {
+                scope.spawn(|| while !is_over.load(Ordering::Relaxed) {});
+            }
+            let (begun, fio) = (Instant::now(), scope.spawn(|| fio.run()));
+            let mut watch = || {
+                while !fio.is_finished() {
+                    if begun.elapsed() > time / 4 && site.nodes[lost].process.is_running()? {
+                        site.nodes[lost].process.kill9()?;
+                        wait_until("its removal", RECOVERY_LIMIT, || {
+                            site.spline(&["cluster", "rm", &id, "--lost"]).map(Some)
+                        })?;
+                    }
+                    site.spline(&["cluster", "scrub", "--no-wait"])?;
+                    load.wait_for_progress(10 * SOME)?;
+                    leaders_if_healthy(site)?;
+                }
+                anyhow::Ok(())
+            };
+            let watched = watch();
+            is_over.store(true, Ordering::Relaxed);
+            watched.and(fio.join().expect("no panic"))
+        })?;
+
+        for at in site.chunkservers() {
+            ensure!(!site.nodes[at].process.log()?.contains("so others lead"), "a false alarm on host {at}");
+        }
+        load.finish().map(drop)
+    })
+}
+
+#[test]
+fn random_grey_failures_lose_nothing() -> Result<()> {
+    let (seed, time) = (rounds::seed()?, rounds::soak_time(Duration::from_secs(60))?);
+    let mut random = StdRng::seed_from_u64(seed);
+    Site::with(Plan { mds_config: "copysets = 6\ndemote_for = '1s'\n", ..three_metadata_servers() }, |site| {
+        let (load, begun, mut faults) = (site.load(workload::DEPTH)?, Instant::now(), 0);
+        while begun.elapsed() < time {
+            // One of three is followed by a second fault, on any server.
+            let first = random.random_range(site.chunkservers());
+            let second = Some(random.random_range(0..site.gateway()))
+                .filter(|at| *at != first && random.random_ratio(1, 3));
+            let sick = Vec::from_iter(
+                [Some(first), second]
+                    .into_iter()
+                    .flatten()
+                    .map(|at| (at, *Fault::ALL.choose(&mut random).expect("some"))),
+            );
+            let flaps = if random.random_ratio(1, 3) { random.random_range(2..6) } else { 1 };
+            eprintln!("{:.0?}: {sick:?}, {flaps} times", begun.elapsed());
+
+            for _ in 0..flaps {
+                sick.iter().try_for_each(|(at, fault)| site.begin(*at, *fault))?;
+                // The length of the fault.
+                std::thread::sleep(Duration::from_millis(random.random_range(100..6000 / flaps)));
+                if flaps == 1 && second.is_none_or(|at| !site.chunkservers().contains(&at)) {
+                    load.wait_for_progress(SOME).context("during the fault")?;
+                }
+                sick.iter().try_for_each(|(at, _)| site.heal(*at))?;
+                std::thread::sleep(Duration::from_millis(random.random_range(0..1000)));
+                faults += sick.len();
+            }
+
+            // A metadata server that starts has forgotten the demotions, so leaders come back.
+            if random.random_ratio(1, 3) {
+                let at = random.random_range(0..site.gateway());
+                site.nodes[at].restart()?;
+            }
+            load.wait_for_progress(SOME).context("after the fault")?;
+        }
+
+        eprintln!("seed={seed} faults={faults} answered={}", load.answered());
+        load.finish()?;
+        site.until("all replicas to catch up", |status| {
+            site.chunkservers()
+                .all(|at| site.row(status, at)["state"] == "up" && site.row(status, at)["lagging"] == 0)
+        })?;
+        site.spline(&["cluster", "scrub"]).map(drop)
+    })
+}
