@@ -79,6 +79,8 @@ tests:
     input_series:
       - {series: 'spline_wal_sync_running_seconds{instance="bad"}', values: 0 2 62}
       - {series: 'spline_wal_sync_running_seconds{instance="busy"}', values: 0.01x2}
+      - {series: 'spline_disk_silent_seconds{instance="bad"}', values: 0 2 62}
+      - {series: 'spline_disk_silent_seconds{instance="reads"}', values: 0 0 30}
     alert_rule_test:
       - {alertname: SplineDiskHangs, eval_time: 1m, exp_alerts: []}
       - alertname: SplineDiskHangs
@@ -86,8 +88,26 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: bad}
             exp_annotations:
-              summary: "A write to the disk of bad does not end"
+              summary: "A request to the disk of bad does not end"
               runbook: monitoring.md#splinediskhangs
+          - exp_labels: {severity: critical, instance: reads}
+            exp_annotations:
+              summary: "A request to the disk of reads does not end"
+              runbook: monitoring.md#splinediskhangs
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{kind="slow_disk"}', values: 1x6}
+      - {series: 'spline_warning{kind="relayed"}', values: 1 1 0x4}
+    alert_rule_test:
+      - {alertname: SplineChunkserverDemoted, eval_time: 1m, exp_alerts: []}
+      - alertname: SplineChunkserverDemoted
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: slow_disk}
+            exp_annotations:
+              summary: "The cluster avoids a chunkserver: slow_disk"
+              runbook: monitoring.md#splinechunkserverdemoted
 
   - interval: 1m
     input_series:

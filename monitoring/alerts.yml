@@ -47,11 +47,19 @@ groups:
           * on (job, instance) group_left (chunkserver) spline_chunkserver_identity
 
       - alert: SplineDiskHangs
-        expr: spline_wal_sync_running_seconds > 10
+        expr: spline_wal_sync_running_seconds > 10 or spline_disk_silent_seconds > 10
         labels: {severity: critical}
         annotations:
-          summary: "A write to the disk of {{ $labels.instance }} does not end"
+          summary: "A request to the disk of {{ $labels.instance }} does not end"
           runbook: monitoring.md#splinediskhangs
+
+      - alert: SplineChunkserverDemoted
+        expr: max by (cluster, kind) (spline_warning{kind=~"slow_disk|bad_network|relayed"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster avoids a chunkserver: {{ $labels.kind }}"
+          runbook: monitoring.md#splinechunkserverdemoted
 
       - alert: SplineDiskSlow
         expr: |
