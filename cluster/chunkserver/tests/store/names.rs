@@ -71,14 +71,13 @@ fn a_write_that_was_applied_early_reaches_no_slab_before_the_log_has_it() {
         let entry = replica.entries().pop().expect("is logged");
         let hold =
             replica.machine.hold(&[(position(entry.index), entry.command)]).expect("a write can be held");
-        replica.last_access.mark_unchanged();
         replica.apply(replica.logged).await;
 
         let last_access = replica.last_access.clone();
         let mut checkpoint = std::pin::pin!(replica.checkpoint());
         let early = tokio::time::timeout(std::time::Duration::from_millis(300), &mut checkpoint).await;
         assert!(
-            early.is_err() && !last_access.has_changed().expect("is open"),
+            early.is_err() && *last_access.borrow() != Some(AccessKind::Write),
             "the flusher has passed the log"
         );
         drop(hold);

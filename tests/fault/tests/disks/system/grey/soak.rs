@@ -192,7 +192,11 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
 
         std::thread::scope(|scope| {
             for _ in 0..std::thread::available_parallelism()?.get() {
-                scope.spawn(|| while !is_over.load(Ordering::Relaxed) {});
+                scope.spawn(|| {
+                    while !is_over.load(Ordering::Relaxed) {
+                        std::hint::spin_loop()
+                    }
+                });
             }
             let (begun, fio) = (Instant::now(), scope.spawn(|| fio.run()));
             let mut watch = || {
