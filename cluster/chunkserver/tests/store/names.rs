@@ -64,6 +64,22 @@ fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
     });
 }
 
+/// Power cuts seldom show this either: the append to the checksum log follows at once, and empties the disk's cache.
+#[test]
+fn a_fold_syncs_its_pages_before_the_checksum_log_forgets_their_changes() {
+    with_a_part(async |mut replica| {
+        for tag in 2..100 {
+            write(&mut replica, Change::write(0, 4096, tag)).await;
+            replica.checkpoint().await.expect("is durable");
+            // The fold has synced the slab, so nothing follows the append.
+            if *replica.last_access.borrow() == Some(AccessKind::Write) {
+                return;
+            }
+        }
+        panic!("every sync came after the append");
+    });
+}
+
 #[test]
 fn a_write_that_was_applied_early_reaches_no_slab_before_the_log_has_it() {
     with_a_part(async |mut replica| {
