@@ -101,6 +101,11 @@ impl Recording {
         self.events.len()
     }
 
+    /// Whether the disk's cache was emptied between two points.
+    pub(crate) fn has_flush(&self, between: Range<usize>) -> bool {
+        self.events[between].iter().any(|event| matches!(event, Event::Flush))
+    }
+
     /// Picks up to `count` different points, in order.
     pub(crate) fn points(&self, count: usize, rng: &mut StdRng) -> Vec<usize> {
         let all = self.end() + 1;

@@ -247,3 +247,28 @@ fn a_follower_keeps_what_it_has_acknowledged() {
     }
     println!("cuts={number}");
 }
+
+/// Random cuts seldom show this: some other sync empties the disk's cache a moment later.
+#[test]
+fn the_checksum_of_a_merged_block_is_durable_without_a_checkpoint() {
+    let (_alone, (device, empty)) = (alone(), Device::new());
+    IS_BEFORE_CHECKSUM_LOG.store(false, Ordering::Relaxed);
+    let (round, recording) = device.run(empty, |dir| {
+        Replica::create(dir);
+        runtime().block_on(async {
+            let mut replica = Replica::open(dir).await;
+            replica.log(&[Change::write(0, 4096, 1)]).await;
+            replica.apply(1).await;
+            replica.checkpoint().await.expect("is durable");
+            replica.log(&[Change::write(0, 512, 2)]).await;
+
+            let begun = device.now();
+            replica.apply(2).await;
+            replica.shared.store.disk().io.flush().await.expect("is written");
+            let round = begun..device.now();
+            replica.stop();
+            round
+        })
+    });
+    assert!(recording.has_flush(round), "the block was written, and its checksum is not durable");
+}
