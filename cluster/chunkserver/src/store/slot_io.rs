@@ -229,6 +229,13 @@ impl SlotIo {
         Ok(blocks.into_iter().zip(sums).map(|(bytes, sum)| Stored { bytes, sum }).collect())
     }
 
+    /// Notes a read that begins at this block, and returns whether it is worth caching.
+    pub fn admits(&self, first: Address) -> bool {
+        let mut memory = self.memory();
+        let limit = self.block_limit(&memory);
+        memory.blocks.admits(first, limit)
+    }
+
     /// Removes blocks from the cache, so that they are next read from the disk. So are their checksums, if that has failed before.
     pub fn forget(&self, first: Address, count: usize) {
         let mut memory = self.memory();
@@ -439,6 +446,11 @@ impl SlotIo {
         self.waits.first().map_or(Ok(()), |shortage| Err(StoreError::Short(shortage)))
     }
 
+    /// The blocks for which the checksums leave room.
+    fn block_limit(&self, memory: &Memory) -> usize {
+        self.cache_bytes.saturating_sub(memory.sums.len() * PAGE_COST).max(BLOCK_BYTES_MIN) / BLOCK_COST
+    }
+
     async fn load_blocks(&self, first: Address, count: usize) -> Result<(), StoreError> {
         let _permit = self.fetches.acquire().await;
         let ticket = {
@@ -446,8 +458,7 @@ impl SlotIo {
             if first.run(count).all(|at| memory.block(at).is_some()) {
                 return Ok(());
             }
-            let limit = self.cache_bytes.saturating_sub(memory.sums.len() * PAGE_COST).max(BLOCK_BYTES_MIN)
-                / BLOCK_COST;
+            let limit = self.block_limit(memory);
             memory.blocks.begin_read(first, count, limit, |at| memory.buffer.get(at).is_none())
         };
 

@@ -46,13 +46,13 @@ impl Chunk {
         self.assemble(range, self.load(blocks_of(range)).await?)
     }
 
-    /// As [`Chunk::read`], for data that many guests read. A range within one part comes from the cache, and stays there.
+    /// As [`Chunk::read`], for data that many guests read. A range within one part stays in the cache from its second read on.
     ///
     /// # Errors
     /// As [`Chunk::read`].
     pub async fn read_cached(&self, range: ChunkRange) -> Result<Vec<Bytes>, StoreError> {
         let blocks = blocks_of(range);
-        if parts_of(&blocks).len() == 1 {
+        if parts_of(&blocks).len() == 1 && self.address(blocks.start).is_some_and(|at| self.io.admits(at)) {
             let mut tries = 0;
             let judge = || {
                 tries += 1;
@@ -159,9 +159,14 @@ impl Chunk {
     }
 
     fn uncache(&self, blocks: &Range<u32>) {
-        if let Place::At(slot) = self.shared().map.place(part_of(blocks.start)) {
-            self.io.forget(Address::new(slot, blocks.start % PART_BLOCKS), blocks.len());
+        if let Some(first) = self.address(blocks.start) {
+            self.io.forget(first, blocks.len());
         }
+    }
+
+    fn address(&self, block: u32) -> Option<Address> {
+        let Place::At(slot) = self.shared().map.place(part_of(block)) else { return None };
+        Some(Address::new(slot, block % PART_BLOCKS))
     }
 
     /// Returns blocks of one part from memory.

@@ -91,14 +91,14 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
 }
 
 #[test]
-fn a_block_of_a_snapshot_is_read_from_the_disk_once_and_never_after_a_write() {
+fn a_block_of_a_snapshot_is_cached_from_its_second_read_until_a_write() {
     let dir = tempfile::tempdir().expect("tempdir");
     let running = Running::open(dir.path(), 0);
     let io = &running.io;
     io.slabs.serve(true);
     let chunk = written(io, 1, Arc::default(), &vec![5; BLOCK].into());
     let read = || (wait(chunk.read_cached(range(7, 1))).expect("reads")[0][0], io.metrics.block_hits.get());
-    assert_eq!([read(), read()], [(5, 0), (5, 1)]);
+    assert_eq!([read(), read(), read()], [(5, 0), (5, 0), (5, 1)]);
 
     written(io, 1, chunk.map(), &vec![6; BLOCK].into());
     assert_eq!(read(), (6, 1));

@@ -5,7 +5,7 @@
 
 use super::Address;
 use bytes::Bytes;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 
 /// Memory that a block takes, with the padding of a read of its own.
 pub(super) const BLOCK_COST: usize = 2 * 4096 + 128;
@@ -18,6 +18,8 @@ pub(super) struct BlockCache {
     /// The sum of these lengths.
     blocks: usize,
     tickets: u64,
+    /// Where the reads began that were lately not admitted.
+    passed: HashSet<Address>,
 }
 
 enum Line {
@@ -39,6 +41,15 @@ impl BlockCache {
             Line::Mark(_) => None,
             Line::Block(block) => Some(block),
         }
+    }
+
+    /// Whether a read should go through the cache: only if it was seen before, among about as many as the cache could hold. To keep
+    /// what is read once would double the cost of that read, and evict what many read.
+    pub(super) fn admits(&mut self, first: Address, limit: usize) -> bool {
+        if self.passed.len() >= limit {
+            self.passed.clear();
+        }
+        self.lines.contains_key(&first) || !self.passed.insert(first)
     }
 
     /// Notes that a run is being read, and returns the read's ticket. `is_current` says whether the disk has a block's newest version.
@@ -106,6 +117,13 @@ mod tests {
         assert_eq!([at, at + 1, at + 2].map(|at| cache.get(at).is_some()), [false, true, false]);
         cache.end_read(at, fresh, blocks("new", 1));
         assert_eq!(cache.get(at), Some(&Some("new".into())));
+    }
+
+    #[test]
+    fn only_a_read_that_is_soon_repeated_is_admitted() {
+        let mut cache = BlockCache::default();
+        let admitted = [1, 2, 1, 3, 4, 2].map(|slot| cache.admits(Address::new(Slot(slot), 0), 3));
+        assert_eq!(admitted, [false, false, true, false, false, false]);
     }
 
     #[test]
