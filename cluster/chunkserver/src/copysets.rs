@@ -24,8 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+
+/// Threads that read the replicas' files at the start. They end before the server serves.
+const LOADERS: usize = 4;
 
 /// The state of a replica that should be here but does not run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,23 +99,31 @@ impl Copysets {
     pub fn claim_slots(&self) -> anyhow::Result<()> {
         let Places { replicas, gone } = Places::read(&self.dir)?;
         *self.gone() = gone;
-        let mut all_known = true;
-        for (id, number) in replicas.into_iter().filter(|(id, number)| !self.is_gone(*id, *number)) {
-            let dir = self.dir.join(places::replica(id, number));
-            if !dir.join(FILE_NAME).exists() {
-                continue;
+        let replicas =
+            Vec::from_iter(replicas.into_iter().filter(|(id, number)| !self.is_gone(*id, *number)));
+
+        let all_known = AtomicBool::new(true);
+        let load = |&(id, number): &(CopysetId, u32)| {
+            if let Err(error) = self.load_found(id, number) {
+                tracing::error!(copyset = %id, number, %error, "files of a replica can not be read, its data is left alone");
+                all_known.store(false, Ordering::Relaxed);
             }
-            match Found::load(&self.disk, id, &dir) {
-                Ok(found) => {
-                    self.found.lock().expect("no panic under the lock").insert((id, number), found);
-                }
-                Err(error) => {
-                    tracing::error!(copyset = %id, number, %error, "files of a replica can not be read, its data is left alone");
-                    all_known = false;
-                }
-            }
+        };
+        std::thread::scope(|scope| {
+            replicas.chunks(replicas.len().div_ceil(LOADERS).max(1)).try_for_each(|share| {
+                std::thread::Builder::new().spawn_scoped(scope, || share.iter().for_each(load)).map(drop)
+            })
+        })?;
+        self.disk.slabs.serve(all_known.into_inner());
+        Ok(())
+    }
+
+    fn load_found(&self, id: CopysetId, number: u32) -> io::Result<()> {
+        let dir = self.dir.join(places::replica(id, number));
+        if dir.join(FILE_NAME).exists() {
+            let found = Found::load(&self.disk, id, &dir)?;
+            self.found.lock().expect("no panic under the lock").insert((id, number), found);
         }
-        self.disk.slabs.serve(all_known);
         Ok(())
     }
 
