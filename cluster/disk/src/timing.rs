@@ -13,11 +13,11 @@ const BYTES_PER_UNIT: usize = 128 << 10;
 const PERIOD: Duration = Duration::from_secs(1);
 /// A request that others pass is blamed on so many of them at most. One that is stuck alone then shows after some seconds.
 const PASSED_MAX: u64 = 1024;
-/// The usual service time follows the periods so slowly.
-const USUAL_PERIODS: u32 = 64;
+/// What a period with work leaves of the weight of earlier ones. The usual service time is thus that of about a minute of work.
+const DECAY: f64 = 63.0 / 64.0;
 /// A busy period that is so many times slower than usual is not learned from.
 const OUTLIER: u32 = 4;
-/// The first period counts as no slower than a healthy rotating disk.
+/// No disk is usually slower than a healthy rotating one, even if it has crawled from the start.
 const USUAL_MAX: Duration = Duration::from_millis(10);
 
 /// A healthy disk under load may take so long for a sync, while reads and writes go on.
@@ -86,13 +86,14 @@ pub(crate) struct Timing {
     units: u64,
     /// The service time of the last period, and whether the disk was busy in it.
     recent: Option<(Duration, bool)>,
-    usual: Option<Duration>,
+    /// The busy time and the units of the healthy periods. Each request weighs the same, so the few slow ones of a start hide nothing.
+    past: (Duration, f64),
 }
 
 impl Timing {
     pub(crate) fn new(now: Instant) -> Self {
-        let (kinds, next, busy, units, recent, usual) = Default::default();
-        Self { kinds, next, period_since: now, counted: now, busy, units, recent, usual }
+        let (kinds, next, busy, units, recent, past) = Default::default();
+        Self { kinds, next, period_since: now, counted: now, busy, units, recent, past }
     }
 
     pub(crate) fn begin(&mut self, kind: AccessKind, bytes: usize, now: Instant) -> Ticket {
@@ -127,7 +128,7 @@ impl Timing {
 
         let oldest = || self.transfers().iter().filter_map(|requests| requests.oldest(now));
         let worst = |limit| oldest().filter(|(age, _)| *age >= limit).map(|(_, time)| time).max();
-        let usual = self.usual.unwrap_or_default();
+        let usual = self.usual().unwrap_or_default();
         let (recent, is_busy) = self.recent.unwrap_or((usual, false));
         let of_syncs = self.kinds[AccessKind::Sync as usize].silent_for(now).saturating_sub(SYNC_GRACE);
         DiskSpeed {
@@ -162,12 +163,15 @@ impl Timing {
         let (time, is_busy) = (busy.div_f64(units.max(1) as f64), 3 * busy >= length);
         self.recent = (!busy.is_zero()).then_some((time, is_busy));
 
-        self.usual = match self.usual {
-            usual if units == 0 => usual,
-            None => Some(time.min(USUAL_MAX)),
-            Some(usual) if is_busy && time > OUTLIER * usual => Some(usual),
-            Some(usual) => Some((usual * (USUAL_PERIODS - 1) + time) / USUAL_PERIODS),
-        };
+        let is_outlier = is_busy && self.usual().is_some_and(|usual| time > OUTLIER * usual);
+        if units > 0 && !is_outlier {
+            self.past = (self.past.0.mul_f64(DECAY) + busy, self.past.1 * DECAY + units as f64);
+        }
+    }
+
+    fn usual(&self) -> Option<Duration> {
+        let (busy, units) = self.past;
+        (units > 0.0).then(|| busy.div_f64(units).min(USUAL_MAX))
     }
 }
 
@@ -208,6 +212,14 @@ mod tests {
         serve(&mut timing, &mut now, 1, MS);
         let speed = (0..500).map(|_| serve(&mut timing, &mut now, 1, 100 * MS)).last().expect("has run");
         assert_eq!((speed.recent, speed.is_busy, speed.usual), (100 * MS, true, MS));
+    }
+
+    #[test]
+    fn a_slow_start_is_forgotten_within_seconds() {
+        let mut now = Instant::now();
+        let mut timing = Timing::new(now);
+        assert_eq!(serve(&mut timing, &mut now, 1, 100 * MS).usual, USUAL_MAX);
+        assert!(serve(&mut timing, &mut now, 1, MS).usual < 2 * MS);
     }
 
     #[test]
