@@ -8,7 +8,7 @@ use crate::metrics::Metrics;
 use crate::rights::Rights;
 use spline_types::ChunkserverId;
 use spline_wire::{Frame, FrameReceiver, FrameSender, WireError, relay};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// Most connections that are relayed at once. Each takes two file descriptors.
 const RELAYS_MAX: i64 = 512;
@@ -20,7 +20,7 @@ const RELAYS_MAX: i64 = 512;
 pub async fn serve(
     request: &Frame,
     (sender, receiver): (&FrameSender, FrameReceiver),
-    rights: Rights,
+    (caller, rights): (IpAddr, Rights),
     copysets: &Copysets,
     metrics: &Metrics,
 ) -> Result<(), WireError> {
@@ -28,7 +28,7 @@ pub async fn serve(
         true => target(request, rights, copysets),
         false => Err(format!("it relays too many connections: limit={RELAYS_MAX}")),
     };
-    let ended = relay::serve(sender, receiver, target, rights != Rights::All).await;
+    let ended = relay::serve(sender, receiver, target, (rights != Rights::All).then_some(caller)).await;
     metrics.relays.dec();
     ended
 }

@@ -158,8 +158,9 @@ impl Service {
                     self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
                 }),
                 Kind::Relay if running.is_empty() => {
+                    let caller = (peer.address.ip(), rights);
                     let relaying =
-                        relay::serve(&frame, (&sender, receiver), rights, &self.copysets, &self.metrics);
+                        relay::serve(&frame, (&sender, receiver), caller, &self.copysets, &self.metrics);
                     return self.stop.run_until_cancelled(Box::pin(relaying)).await.unwrap_or(Ok(()));
                 }
                 Kind::ChunkReply

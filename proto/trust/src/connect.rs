@@ -44,6 +44,14 @@ impl Trust {
             || view.is_not_ready(address, SystemTime::now())
     }
 
+    /// What is known of a server that is spoken to in plain text.
+    pub fn plain_server(address: SocketAddr) -> Peer {
+        let ip = address.ip().to_canonical();
+        let is_local = ip.is_loopback() || local::addresses().contains(&ip);
+        let user = is_local.then(|| local::listener_at(address)).flatten();
+        Peer { address, kind: user.map_or(PeerKind::Plain, PeerKind::Local) }
+    }
+
     /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can neither read nor change them.
     ///
     /// # Errors

@@ -8,6 +8,7 @@ use crate::greeting::Identity;
 use spline_trust::{Gate, Peer, PeerKind, Policy, Refusal, Role, Stream, Trust};
 use spline_types::Level;
 use std::io;
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -94,6 +95,15 @@ pub(crate) fn check_server(trust: &Trust, server: &Peer, role: Role, id: u32) ->
     if role == Role::Chunkserver && trust.policy().is_some() { check_id(trust, server, id) } else { Ok(()) }
 }
 
+/// Whether a caller would gain rights if its connection came from the relay's address.
+pub(crate) fn is_more_open(policy: &Policy, relay: IpAddr, caller: IpAddr) -> bool {
+    is_open(policy, relay) && !is_open(policy, caller)
+}
+
+fn is_open(policy: &Policy, address: IpAddr) -> bool {
+    policy.open_to(SystemTime::now()).any(|network| network.contains(address))
+}
+
 fn owns(policy: &Policy, peer: &Peer, id: u32) -> Result<(), String> {
     let Some(host) = peer.host() else { return Ok(()) };
     match policy.chunkservers.get(&id) {
@@ -102,9 +112,7 @@ fn owns(policy: &Policy, peer: &Peer, id: u32) -> Result<(), String> {
             "chunkserver {id} belongs to host {owner}, not to {peer}; was a disk or an address changed: see `spline host ls`"
         )),
         // A host that has just joined an open cluster. It could do the same without its certificate.
-        None if policy.open_to(SystemTime::now()).any(|network| network.contains(peer.address.ip())) => {
-            Ok(())
-        }
+        None if is_open(policy, peer.address.ip()) => Ok(()),
         None => Err(format!(
             "chunkserver {id} is not known to belong to {peer}; if it is new, a metadata server says so within seconds"
         )),
@@ -115,6 +123,18 @@ fn owns(policy: &Policy, peer: &Peer, id: u32) -> Result<(), String> {
 mod tests {
     use super::*;
     use spline_trust::{Generation, Host, Plain};
+
+    #[test]
+    fn a_relay_in_an_open_network_would_lend_its_rights_only_to_a_caller_outside() {
+        let plain = vec![Plain { network: "192.0.2.0/24".parse().expect("a network"), until: None }];
+        let policy = Policy { plain, ..Policy::default() };
+        let (open, closed) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([198, 51, 100, 1]));
+        let pairs = [(open, closed), (open, open), (closed, open), (closed, closed)];
+        assert_eq!(
+            pairs.map(|(relay, caller)| is_more_open(&policy, relay, caller)),
+            [true, false, false, false]
+        );
+    }
 
     #[test]
     fn an_id_without_a_host_counts_only_where_plain_text_would() {

@@ -5,15 +5,16 @@
 //! of the caller's own connection to the target, TLS included. So the target knows the caller and not the relay, and the relay can
 //! neither read nor forge a request.
 
+use crate::access::{check_server, is_more_open};
 use crate::connection::{self, FrameReceiver, FrameSender, refusal, say};
 use crate::error::WireError;
 use crate::frame::{Frame, Kind};
 use crate::greeting::Greeting;
 use crate::outbox::STALL_LIMIT;
 use bytes::{Bytes, BytesMut};
-use spline_trust::{Role, TLS_HANDSHAKE};
+use spline_trust::{Role, TLS_HANDSHAKE, Trust};
 use spline_types::Level;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -58,6 +59,8 @@ pub(crate) async fn connect(
     // It ends with the pipe, whose user learns of that.
     tokio::spawn(async move { drop(forward(&sender, receiver, far, false).await) });
     if is_plain {
+        check_server(&trust, &Trust::plain_server(target.addr), role, target.greeting.to.id)
+            .map_err(|reason| WireError::Impostor { reason })?;
         let (read, write) = tokio::io::split(near);
         let (sender, receiver) = connection::split(read, write).await?;
         return connection::greet(sender, receiver, &target.greeting).await;
@@ -73,7 +76,8 @@ pub fn target_of(request: &Frame) -> Option<u32> {
 
 /// Answers a request for a relay with the `target`'s address, or with the reason for a refusal. Relays until either side ends.
 ///
-/// `needs_tls` must be set unless the caller has all rights anyway: the target would give plain text the rights of this host.
+/// `limited` is the caller's address, unless it has all rights anyway. It must not gain those that the target gives to this host's
+/// address, so it has to speak TLS, and is refused if only this host is in an open network.
 ///
 /// # Errors
 /// `NotForUs` if the caller does not begin with TLS although it must; those of both connections.
@@ -81,18 +85,26 @@ pub async fn serve(
     sender: &FrameSender,
     receiver: FrameReceiver,
     target: Result<SocketAddr, String>,
-    needs_tls: bool,
+    limited: Option<IpAddr>,
 ) -> Result<(), WireError> {
     let connect = async {
         let made = timeout(CONNECT_LIMIT, TcpStream::connect(target?)).await;
         let tcp =
             made.unwrap_or_else(|late| Err(late.into())).and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
-        tcp.map_err(|error| format!("the relay does not reach it either: {error}"))
+        let (own, tcp) = tcp
+            .and_then(|tcp| Ok((tcp.local_addr()?.ip(), tcp)))
+            .map_err(|error| format!("the relay does not reach it either: {error}"))?;
+
+        let policy = spline_trust::current().policy().unwrap_or_default();
+        if limited.is_some_and(|caller| is_more_open(&policy, own, caller)) {
+            return Err("the relay is in an open network, and the caller is not".to_owned());
+        }
+        Ok(tcp)
     };
     match connect.await {
         Ok(tcp) => {
             say(sender, Kind::Relay, Bytes::new()).await?;
-            forward(sender, receiver, tcp, needs_tls).await
+            forward(sender, receiver, tcp, limited.is_some()).await
         }
         Err(reason) => say(sender, Kind::Refusal, Bytes::from(reason)).await,
     }

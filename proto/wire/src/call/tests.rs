@@ -184,7 +184,7 @@ async fn start_relay(
         let request = receiver.next().await.expect("fine").expect("a frame");
         assert_eq!((request.kind, &request.meta[..]), (Kind::Relay, &b"\x01\0\0\0"[..]));
         assert_eq!(relay::target_of(&request), Some(1));
-        relay::serve(&sender, receiver, Ok(target), needs_tls).await
+        relay::serve(&sender, receiver, Ok(target), needs_tls.then_some(addr.ip())).await
     });
     (server(addr, 2), serving)
 }

@@ -3,7 +3,7 @@
 mod caller;
 
 use anyhow::{Context, Result, ensure};
-use caller::{Server, as_user, beat, end_of_copy, fails_with, ping, request, trust_in};
+use caller::{Server, as_user, beat, end_of_copy, fails_with, ping, plain_text, relay, request, trust_in};
 use spline_fault::certified::{self, Keys};
 use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_for_replicas};
@@ -14,8 +14,8 @@ use spline_trust::{
     Authority, Credentials, HostDir, HostKey, POLICY_FILE, Policy, Refusal, Role, Token, Trust,
 };
 use spline_types::{ChunkOp, Fault, Unavailable};
-use spline_wire::Frame;
 use spline_wire::chunk::Reply;
+use spline_wire::{Frame, Kind};
 
 const NOBODY: u32 = 65_534;
 const DENIED: &str = "spline_chunkserver_denied_requests";
@@ -165,6 +165,32 @@ fn wrong_requests(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
+fn wrong_relays(stage: &Stage) -> Result<()> {
+    let (server, peer, outsider) = (stage.chunkserver(0)?, stage.chunkserver(1)?, stage.chunkserver(3)?);
+    let (gateway, member) = (stage.trust("gateway")?, stage.trust("chunkserver3")?);
+    ensure!(server.ask(&gateway, 0, relay(peer.id))?.kind == Kind::Relay);
+
+    for (trust, from, to, why) in [
+        (&gateway, 0, outsider.id, "shares no copyset"),
+        (&gateway, 0, server.id, "shares no copyset"),
+        (&member, stage.chunkserver(2)?.id, peer.id, "only gateways and workers"),
+    ] {
+        fails_with(why, server.ask(trust, from, relay(to)).and_then(unless_refusal))?;
+    }
+
+    // The target would take plain text for a request of the relay's own user.
+    let stream = gateway.connect(server.address, server.role);
+    ensure!(server.converse(stream, &gateway, 0, vec![relay(peer.id), plain_text()]).is_err());
+    wait_until("the relay to say why", RECOVERY_LIMIT, || {
+        Ok(stage.cluster.chunkservers[0].log()?.contains("only TLS is relayed").then_some(()))
+    })
+}
+
+fn unless_refusal(answer: Frame) -> Result<Frame> {
+    ensure!(answer.kind != Kind::Refusal, "{}", String::from_utf8_lossy(&answer.meta));
+    Ok(answer)
+}
+
 fn removed_host(stage: &mut Stage, servers: [Server; 2]) -> Result<()> {
     let gateway = stage.trust("gateway")?;
     stage.cluster.chunkservers[2].stop()?;
@@ -289,6 +315,7 @@ mod system {
                 servers.iter().try_for_each(|server| outsiders(stage, *server, &elsewhere))?;
                 wrong_ids(stage, worker)?;
                 wrong_requests(stage)?;
+                wrong_relays(stage)?;
                 removed_host(stage, servers)?;
 
                 stage.cluster.mds.kill9()?;

@@ -48,13 +48,28 @@ impl Server {
         from: u32,
         frame: Frame,
     ) -> Result<Frame> {
+        self.converse(stream, trust, from, vec![frame])
+    }
+
+    /// Sends each frame after the answer to the one before, and returns the last answer.
+    pub(super) fn converse(
+        &self,
+        stream: impl Future<Output = std::io::Result<Stream>>,
+        trust: &Trust,
+        from: u32,
+        frames: Vec<Frame>,
+    ) -> Result<Frame> {
         let mut greeting = Greeting::default();
         (greeting.from.party.id, greeting.to.id) = (from, self.id);
         let ask = async {
             let (sender, mut receiver) =
                 spline_wire::introduce(trust, stream.await?, self.role, &greeting).await?;
-            sender.send(frame).await?;
-            receiver.next().await?.context("closed without an answer")
+            let mut answer = None;
+            for frame in frames {
+                sender.send(frame).await?;
+                answer = receiver.next().await?;
+            }
+            answer.context("closed without an answer")
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async { tokio::time::timeout(RECOVERY_LIMIT, ask).await? })
@@ -109,6 +124,16 @@ pub(super) fn as_user<T: Send>(uid: u32, work: impl FnOnce() -> Result<T> + Send
 
 pub(super) fn ping() -> Frame {
     frame(Kind::Ping, Vec::new(), Vec::new())
+}
+
+/// Asks for a relay to chunkserver `to`.
+pub(super) fn relay(to: u32) -> Frame {
+    frame(Kind::Relay, to.to_le_bytes().into(), Vec::new())
+}
+
+/// Bytes for a relay that are no TLS.
+pub(super) fn plain_text() -> Frame {
+    frame(Kind::Relay, Vec::new(), vec![b'x'; 64])
 }
 
 /// A request for a chunk of a volume that the test does not use. A peek asks how far the replica is.
