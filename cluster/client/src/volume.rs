@@ -372,9 +372,12 @@ impl<N: Network> Session<N> {
                 Step::Elsewhere { reason, leader_hint } => {
                     self.metrics.retried(reason);
                     progress.asked.push(server);
-                    if reason != Reason::NotLeader {
-                        let is_unreached = matches!(reason, Reason::NotSent | Reason::Lost);
+                    if matches!(reason, Reason::NotSent | Reason::Lost | Reason::Deadline) {
+                        // A server whose disk stalls closes its connections, so a lost one says nothing of the network.
+                        let is_unreached = reason == Reason::NotSent;
                         self.wait(&span, &mut progress).note(Silent { chunkserver: server, is_unreached });
+                    } else if let Some(wait) = &progress.wait {
+                        wait.note_answer(server);
                     }
                     if span.copyset == CopysetId::WORKERS {
                         // Workers come and go, and none of them names another.
@@ -392,6 +395,7 @@ impl<N: Network> Session<N> {
                 }
                 Step::Later { reason } => {
                     self.metrics.retried(reason);
+                    self.wait(&span, &mut progress).note_answer(server);
                     self.pause(&span, &mut progress).await;
                 }
             }

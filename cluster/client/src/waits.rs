@@ -104,6 +104,10 @@ impl Wait {
     pub(crate) fn note(&self, silent: Silent) {
         *lock(&self.silent) = Some(silent);
     }
+
+    pub(crate) fn note_answer(&self, from: ChunkserverId) {
+        lock(&self.silent).take_if(|silent| silent.chunkserver == from);
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -116,6 +120,18 @@ mod tests {
     use crate::volume::Span;
     use crate::volume::tests::{Does, session};
     use spline_types::{ChunkId, ChunkIndex, ChunkOp, ChunkRange, OnUnavailable};
+
+    #[test]
+    fn a_chunkserver_counts_as_silent_until_it_answers_itself() {
+        let wait = Waits::default().begin(VolumeId::new(1), None, Instant::now());
+        wait.note(Silent { chunkserver: ChunkserverId::new(1), is_unreached: true });
+
+        let is_silent_after = |id| {
+            wait.note_answer(ChunkserverId::new(id));
+            lock(&wait.silent).is_some()
+        };
+        assert_eq!([2, 1].map(is_silent_after), [true, false]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_shows_its_copyset_until_it_is_answered() {

@@ -93,7 +93,7 @@ impl Disk {
         Self {
             is_full: report.map_or(row.full, |report| report.full) && !row.gone,
             is_draining: row.draining,
-            is_up: topology.is_up(row.id, now),
+            is_up: topology.can_store(row.id, now),
             is_awaited,
         }
     }

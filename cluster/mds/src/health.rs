@@ -89,7 +89,7 @@ pub enum Writes {
     /// They are carried out.
     #[default]
     GoOn,
-    /// Unknown, because this metadata server has just started.
+    /// Unknown, because this metadata server has just started, or a gateway is silent.
     Unknown,
     /// Writes that need new space fail; others are carried out.
     Refused,
@@ -125,7 +125,7 @@ pub struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub const KINDS: [&'static str; 48] = [
+    pub const KINDS: [&'static str; 49] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -170,6 +170,7 @@ impl Warning {
         "replacing",
         "key_missing",
         "guest_waits",
+        "silent_gateway",
         "hanging_disk",
         "slow_disk",
         "bad_network",

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 /// Shortest grace period after a start. A gateway may have been told a longer lease than the one configured now. It still renews every 3 s,
 /// and two renewals may be lost.
 const GRACE_MIN: Duration = Duration::from_secs(10);
+/// A gateway that is silent for longer is taken to have died with its guests.
+const LAPSED_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
@@ -65,6 +67,15 @@ impl Leases {
         }
     }
 
+    /// The sessions whose gateways have lately fallen silent, each with the time since its last renewal.
+    pub fn lapsed(&self, now: Instant) -> impl Iterator<Item = (VolumeId, Epoch, Duration)> {
+        self.held.iter().filter_map(move |(volume, lease)| {
+            let silence = (now + self.length).saturating_duration_since(lease.expires);
+            let begin = self.length.max(GRACE_MIN);
+            (begin..begin + LAPSED_FOR).contains(&silence).then_some((*volume, lease.epoch, silence))
+        })
+    }
+
     /// Number of valid leases.
     pub fn alive(&self, now: Instant) -> usize {
         self.held.values().filter(|lease| lease.expires > now).count()
@@ -80,6 +91,15 @@ mod tests {
 
     fn at(start: Instant, seconds: u64) -> Instant {
         start + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_lease_counts_as_lapsed_only_for_a_while() {
+        let start = Instant::now();
+        let mut leases = Leases::new(Duration::from_secs(1), start);
+        leases.grant(VolumeId::new(1), Epoch::new(1), start);
+        let lapsed = |seconds| leases.lapsed(start + Duration::from_secs(seconds)).count();
+        assert_eq!([9, 10, 609, 610].map(lapsed), [0, 1, 1, 0]);
     }
 
     #[test]

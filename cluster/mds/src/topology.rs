@@ -180,6 +180,11 @@ impl Topology {
         if let Cause::HangingDisk(time) = self.demotion(id, now)?.cause { Some(time) } else { None }
     }
 
+    /// Whether a chunkserver is up, and its disk does not hang.
+    pub fn can_store(&self, id: ChunkserverId, now: Instant) -> bool {
+        self.is_up(id, now) && self.hangs_for(id, now).is_none()
+    }
+
     /// Stores what a gateway's requests wait for.
     pub fn report_gateway(&mut self, report: GatewayReport, now: Instant) {
         self.gateways.put((report.gateway.clone(), report.host.clone()), report, now);

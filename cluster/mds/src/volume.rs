@@ -241,8 +241,9 @@ impl Volumes {
     /// Adds the information that only soft state has.
     fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
-        let leases = self.context.leases();
+        // In the order in which the status locks them.
         let topology = self.context.topology();
+        let leases = self.context.leases();
         let waiters = self.context.waiters();
         let complete = |info: VolumeInfo| VolumeInfo {
             waiter: waiters.of(&info.volume, now).next().map(|gateway| gateway.id.clone()),

@@ -3,14 +3,12 @@
 //! Started by the gateway. A gateway that has nothing to tell makes no call.
 
 use spline_client::{ClusterClient, VolumeWait};
-use spline_rpc::activity::report_waits;
+use spline_rpc::activity::{WAIT_MIN, report_waits};
 use spline_rpc::mds as pb;
 use std::time::Duration;
 
 /// How often the gateway looks, and reports if there is something.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A shorter wait is not told. The change of a leader takes less.
-const WAIT_MIN: Duration = Duration::from_secs(2);
 /// Most volumes, and most chunkservers, in a report. The status names fewer.
 const NAMED_MAX: usize = 512;
 

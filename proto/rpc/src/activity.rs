@@ -13,6 +13,8 @@ use std::time::Duration;
 pub const OFTEN: Duration = Duration::from_secs(1);
 /// Pause while nobody watches. A process learns of a watcher with its next report, so this is also how long a watcher waits.
 pub const RARELY: Duration = Duration::from_secs(3);
+/// A shorter wait of a request does not show in the status. The change of a leader takes less.
+pub const WAIT_MIN: Duration = Duration::from_secs(2);
 
 /// Reports a gateway's volumes. Returns the pause until the next report.
 pub async fn report_volumes(

@@ -178,6 +178,7 @@ impl Cluster {
         if let Some(text) = self.context.ledger.servers_warning() {
             condition.warn_of_metadata(text);
         }
+        condition.warn_of_silent_gateways(scene.state, &self.context.leases(), scene.now);
         let lacks_worker = self.context.crew().is_missing(scene.now);
         condition.warn_of_tasks(scene.state, lacks_worker);
         condition.warn_of_stalls(scene.state, &self.context.crew(), scene.now);

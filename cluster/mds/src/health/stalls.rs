@@ -4,10 +4,13 @@
 
 use super::words::{LINES_MAX, names, span};
 use super::{Condition, Scene, Writes};
+use crate::lease::Leases;
+use crate::state::MetaState;
 use crate::topology::{Cause, Demotion, GatewayReport, VolumeWait};
 use spline_types::{ChunkserverId, CopysetId};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 /// Warns about the volumes that have waited longest.
 pub(super) fn warn_of_waits(condition: &mut Condition, scene: &Scene) {
@@ -41,6 +44,10 @@ pub(super) fn warn_of_waits(condition: &mut Condition, scene: &Scene) {
 fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
     let Scene { state, topology, now, .. } = *scene;
     let copyset = match wait.copyset {
+        None if from.is_older => {
+            return "for a cause that its gateway's build does not tell: see the other warnings, and spline top"
+                .to_owned();
+        }
         None => {
             return "for a metadata server: see spline mds status, and check that the host reaches the leader"
                 .to_owned();
@@ -56,6 +63,7 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
     };
     let (hanging, down) =
         (those(&|id| topology.hangs_for(id, now).is_some()), those(&|id| !topology.is_up(id, now)));
+    let slow = those(&|id| is_slow(scene, id) && !down.contains(&id) && !hanging.contains(&id));
 
     match wait.silent.filter(|id| topology.is_up(*id, now) && !hanging.contains(id)) {
         _ if 2 * (hanging.len() + down.len()) >= members.len() && !hanging.is_empty() => {
@@ -71,6 +79,11 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
                 host(from)
             )
         }
+        // A healthy leader also answers late if it needs a slow follower.
+        _ if 2 * (slow.len() + hanging.len() + down.len()) >= members.len() && !slow.is_empty() => format!(
+            "for copyset {copyset}, as the disk is slow on {}: see spline top, and the kernel's log there",
+            names(&slow)
+        ),
         Some(id) => format!(
             "for {}, which does not answer in time: check its disk with spline top, and its log",
             server(scene, id)
@@ -78,6 +91,38 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
         None => format!(
             "for copyset {copyset}, which has no leader or no room for requests: see the other warnings, and spline top"
         ),
+    }
+}
+
+/// Whether a disk is far slower than it usually is. It is not demoted if most of its peers are as slow.
+fn is_slow(scene: &Scene, id: ChunkserverId) -> bool {
+    let health = scene.topology.last_report(id).and_then(|report| report.health);
+    health.is_some_and(|it| scene.config.thresholds().is_slow(it.service_time.max(it.silent_for), it.usual))
+}
+
+impl Condition {
+    /// Adds the gateways that have stopped renewing their leases. Nobody can tell whether their guests wait, or have died with them.
+    pub fn warn_of_silent_gateways(&mut self, state: &MetaState, leases: &Leases, now: Instant) {
+        let mut silent = BTreeMap::<_, (Duration, Vec<_>)>::new();
+        for (id, epoch, time) in leases.lapsed(now) {
+            let volume = state.volume(id).filter(|volume| volume.epoch == epoch);
+            let Some((volume, session)) = volume.and_then(|it| Some((it, it.session.as_ref()?))) else {
+                continue;
+            };
+            silent.entry(&session.gateway.id).or_insert((time, Vec::new())).1.push(&volume.name);
+        }
+
+        for (gateway, (time, volumes)) in silent.iter().take(LINES_MAX) {
+            let first = volumes.iter().min().map(ToString::to_string).unwrap_or_default();
+            let more =
+                if volumes.len() > 1 { format!(" and {} more", volumes.len() - 1) } else { String::new() };
+            let text = format!(
+                "gateway {gateway} has been silent for {}, with volume {first}{more} open: if guests run on its host, check \
+                 that it runs and reaches the cluster",
+                span(*time)
+            );
+            self.warn(Writes::Unknown, "silent_gateway", text);
+        }
     }
 }
 
@@ -95,7 +140,7 @@ pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
     }
 
     let relayed = topology.gateways(now).flat_map(|from| from.relayed.iter().map(move |pair| (from, pair)));
-    for (from, (id, relay)) in relayed.take(LINES_MAX) {
+    for (from, (id, relay)) in relayed.filter(|(_, (id, _))| topology.is_up(*id, now)).take(LINES_MAX) {
         let (from, to) = (host(from), server(scene, *id));
         let text = format!(
             "{from} reaches {to} only by way of chunkserver {relay}: check the network and the firewall between the two hosts"

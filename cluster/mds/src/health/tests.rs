@@ -1,8 +1,8 @@
 use super::*;
 use crate::command::{Command, Members};
 use crate::state::placing::Decision;
-use crate::topology::{Heartbeat, ReplicaReport, Unsound};
-use spline_types::{CopysetId, Level, ReplicaId};
+use crate::topology::{GatewayReport, HealthReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
+use spline_types::{CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
 const DOWN_AFTER: Duration = Duration::from_secs(5);
@@ -479,4 +479,36 @@ fn the_largest_cluster_fails_in_three_lines() {
     let text = lab.text(lab.start + DOWN_AFTER);
     assert!(text.lines().count() == 3 && text.contains("7, 8 and 92 more are down"), "{text}");
     assert!(text.contains("10000 of 10000 copysets have no living replica"), "{text}");
+}
+
+#[test]
+fn a_wait_is_blamed_on_the_slow_followers_and_not_on_their_leader() {
+    let mut lab = Lab::new();
+    let (now, ms) = (lab.start, Duration::from_millis(1));
+    let wait = VolumeWait {
+        volume: VolumeId::new(7),
+        time: 3000 * ms,
+        copyset: Some(CopysetId::new(1)),
+        silent: Some(id(1)),
+        is_unreached: false,
+    };
+    let report = |waits, is_older| GatewayReport {
+        gateway: "g".into(),
+        host: None,
+        waits,
+        relayed: Vec::new(),
+        is_older,
+    };
+    lab.topology.report_gateway(report(vec![wait], false), now);
+    assert_eq!(lab.told(now), (Writes::Wait, vec!["guest_waits"]));
+    lab.says(now, "on g has waited 3 s for chunkserver 1 (10.0.0.1), which does not answer in time");
+
+    let health = Some(HealthReport { service_time: 900 * ms, usual: ms, ..HealthReport::default() });
+    for follower in [2, 3] {
+        lab.hear(follower, Heartbeat { health, ..Heartbeat::default() }, now);
+    }
+    lab.says(now, "as the disk is slow on chunkservers 2");
+
+    lab.topology.report_gateway(report(vec![VolumeWait { copyset: None, ..wait }], true), now);
+    lab.says(now, "that its gateway's build does not tell");
 }

@@ -58,7 +58,7 @@ pub async fn newer(
     // During a recovery, the one that it has may know more than this server.
     let is_keeper = |state: &MetaState| {
         let topology = context.topology();
-        !state.is_recovering() && keepers(state, |id| topology.is_up(id, now)).contains(&id)
+        !state.is_recovering() && keepers(state, |id| topology.can_store(id, now)).contains(&id)
     };
     if kept >= revision || !context.ledger.peek(is_keeper) {
         return Ok(None);

@@ -129,7 +129,7 @@ impl ServerView {
         Self {
             zone: server.zone.clone(),
             host: host.to_owned(),
-            state: server_state(server.gone, topology.is_up(id, now) && hangs_for.is_none()),
+            state: server_state(server.gone, topology.can_store(id, now)),
             silent_for: hangs_for.unwrap_or(topology.silent_for(id, now).max(logged)),
             is_demoted: topology.demotion(id, now).is_some(),
             up_for: topology.up_for(id, now),

@@ -5,10 +5,11 @@ use super::cluster::legible;
 use crate::activity::{Reports, Watchers};
 use crate::state::MetaState;
 use crate::topology::{GatewayReport, Topology, VolumeWait};
+use spline_rpc::activity::WAIT_MIN;
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
-use spline_types::{ChunkserverId, CopysetId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -61,10 +62,17 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::VolumesActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let host = Who::of(&request).address;
-        let report = request.into_inner();
+        let (who, report) = (Who::of(&request), request.into_inner());
+        let context = &self.term().await?.context;
+        let waits = context.ledger.peek(|state| waits_of_older_build(state, &report));
+        if !waits.is_empty() {
+            let (gateway, host) = (legible(report.gateway.clone()), host_of(&who));
+            let report = GatewayReport { gateway, host, waits, relayed: Vec::new(), is_older: true };
+            context.topology().report_gateway(report, Instant::now());
+        }
+
         self.post("activity.report_volumes", |posted, now| {
-            posted.gateways.put((report.gateway.clone(), host), report, now)
+            posted.gateways.put((report.gateway.clone(), who.address), report, now)
         })
         .await
     }
@@ -81,12 +89,10 @@ impl pb::activity_server::Activity for Service {
             };
             let report = GatewayReport {
                 gateway: legible(told.gateway),
-                host: who
-                    .host
-                    .map(|host| host.name.to_string())
-                    .or(who.address.map(|address| address.to_string())),
+                host: host_of(&who),
                 waits: told.waits.iter().map(volume_wait).collect(),
                 relayed: told.relayed.iter().map(pair).collect(),
+                is_older: false,
             };
             term.context.topology().report_gateway(report, Instant::now());
             Ok(pb::ActivityReceipt::default())
@@ -128,6 +134,21 @@ impl pb::activity_server::Activity for Service {
         })
         .await
     }
+}
+
+fn host_of(who: &Who) -> Option<String> {
+    who.host.as_ref().map(|host| host.name.to_string()).or(who.address.map(|address| address.to_string()))
+}
+
+/// The volumes that wait in a gateway whose build does not report waits by themselves.
+fn waits_of_older_build(state: &MetaState, report: &pb::VolumesActivity) -> Vec<VolumeWait> {
+    let wait = |told: &pb::VolumeActivity| {
+        let time = Some(Duration::from_millis(told.waiting_ms)).filter(|time| *time >= WAIT_MIN)?;
+        let volume = state.volume_named(&told.name.parse().ok()?)?;
+        let wait = VolumeWait { volume: volume.id, time, copyset: None, silent: None, is_unreached: false };
+        (volume.session.as_ref()?.gateway.level < Level::WORKERS).then_some(wait)
+    };
+    report.volumes.iter().filter_map(wait).collect()
 }
 
 fn volume_wait(told: &pb::VolumeWait) -> VolumeWait {

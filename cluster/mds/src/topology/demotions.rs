@@ -6,7 +6,7 @@
 use crate::config::Config;
 use spline_raft::Symptom;
 use spline_types::ChunkserverId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// A disk must be slow in reports that are so far apart: two, at the usual pace.
@@ -63,12 +63,16 @@ pub struct Demotion {
     /// When it ends, unless the cause shows again.
     pub until: Instant,
     quiet: Duration,
+    /// Whether its peers were seen to do better.
+    is_alone: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Demotions {
     last: BTreeMap<ChunkserverId, Demotion>,
     slow_since: BTreeMap<ChunkserverId, Instant>,
+    /// Whose last report had a silent disk. After a pause of the process, one report can have that by mistake.
+    silent: BTreeSet<ChunkserverId>,
 }
 
 impl Demotions {
@@ -88,8 +92,12 @@ impl Demotions {
                 Duration::ZERO
             }
         };
+        let was_silent = self.silent.remove(&id);
+        if report.silent_for >= SLOW_FOR {
+            self.silent.insert(id);
+        }
         let cause = match report.symptom {
-            _ if hangs(&report, config) => Some(Cause::HangingDisk(report.silent_for)),
+            _ if was_silent && hangs(&report, config) => Some(Cause::HangingDisk(report.silent_for)),
             Some(Symptom::Disk) => Some(Cause::SlowDisk),
             Some(Symptom::Network) => Some(Cause::BadNetwork),
             None => (slow_for >= SLOW_FOR).then_some(Cause::SlowDisk),
@@ -101,6 +109,10 @@ impl Demotions {
                 if matches!(last.cause, Cause::HangingDisk(_)) {
                     last.cause = Cause::SlowDisk;
                 }
+                // After a hang that all disks shared, no other leader would be better.
+                if !last.is_alone {
+                    last.until = last.until.min(now);
+                }
             }
             return;
         };
@@ -109,7 +121,10 @@ impl Demotions {
             Some(last) if now < last.until + QUIET_MAX => (2 * last.quiet).min(QUIET_MAX),
             _ => config.demote_for,
         };
-        self.last.insert(id, Demotion { cause, is_present: true, until: now + quiet, quiet });
+        let is_alone = report.symptom.is_some()
+            || slow_for >= SLOW_FOR
+            || self.of(id, now).is_some_and(|last| last.is_alone);
+        self.last.insert(id, Demotion { cause, is_present: true, until: now + quiet, quiet, is_alone });
     }
 
     pub(super) fn of(&self, id: ChunkserverId, now: Instant) -> Option<Demotion> {
@@ -188,12 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_hangs_whatever_the_others_do_and_only_until_it_answers() {
-        let (mut lab, silent_for) = (Lab::new(), 5000 * MS);
-        assert_eq!(
-            lab.report(HealthReport { silent_for, ..busy(1000, 1) }, [1000, 1000]),
-            Some(Cause::HangingDisk(silent_for))
-        );
-        assert_eq!(lab.report(busy(1, 1), [1, 1]), Some(Cause::SlowDisk));
+    fn a_disk_hangs_whatever_the_others_do_but_stays_demoted_only_if_they_did_better() {
+        for (symptom, afterwards) in [(None, None), (Some(Symptom::Disk), Some(Cause::SlowDisk))] {
+            let (mut lab, silent_for) = (Lab::new(), 5000 * MS);
+            let hung = HealthReport { silent_for, symptom, ..busy(1000, 1) };
+            assert_eq!(lab.report(hung, [1000, 1000]), afterwards, "the process may only have been paused");
+            assert_eq!(lab.report(hung, [1000, 1000]), Some(Cause::HangingDisk(silent_for)));
+            assert_eq!(lab.report(busy(1, 1), [1, 1]), afterwards);
+        }
     }
 }

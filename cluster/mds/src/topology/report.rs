@@ -48,6 +48,8 @@ pub struct GatewayReport {
     pub waits: Vec<VolumeWait>,
     /// Chunkservers that it reaches only by way of another, each with that one.
     pub relayed: Vec<(ChunkserverId, ChunkserverId)>,
+    /// Its build tells only for how long volumes wait.
+    pub is_older: bool,
 }
 
 /// A request that waits.

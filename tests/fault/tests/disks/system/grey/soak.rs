@@ -116,6 +116,12 @@ fn a_gateway_needs_no_disk_and_reports_that_it_reaches_no_chunkserver() -> Resul
             .until_warned("guest_waits", &[VOLUME, &format!("the firewall between gateway{gateway} and")])?;
         ensure!(status["exit"] == 3, "{status}");
         site.chunkservers().try_for_each(|at| site.heal(at))?;
+
+        site.begin(gateway, Fault::Deaf)?;
+        let status = site.until_warned("silent_gateway", &[VOLUME, "reaches the cluster"])?;
+        ensure!(status["exit"] == 3, "{status}");
+        site.heal(gateway)?;
+        site.until("writes to go on", |status| status["exit"] == 0)?;
         load.finish().map(drop)
     })
 }
