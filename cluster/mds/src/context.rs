@@ -1,7 +1,7 @@
 //! State that all operations share: the ledger, the soft state and the configuration.
 //!
-//! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger), leases,
-//! topology, transfers, crew, waiters, reports of hosts.
+//! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger), topology,
+//! leases, transfers, crew, waiters, reports of hosts.
 
 use crate::config::Config;
 use crate::hosts::reports::Reports;

@@ -18,6 +18,7 @@ pub use report::{GatewayReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
 
 use crate::activity::Reports;
 use crate::config::Config;
+use spline_raft::Symptom;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -160,7 +161,9 @@ impl Topology {
 
     /// Judges the disk and the network of a chunkserver by its last report.
     pub fn judge_health(&mut self, id: ChunkserverId, config: &Config, now: Instant) {
-        let own = self.last_report(id).and_then(|report| report.health).unwrap_or_default();
+        let mut own = self.last_report(id).and_then(|report| report.health).unwrap_or_default();
+        // One that hears nothing from its peers can not learn how they judge it.
+        own.symptom = own.symptom.or(self.is_most_missed(id, now).then_some(Symptom::Network));
         let others = self
             .servers
             .iter()
@@ -356,6 +359,14 @@ impl Topology {
     pub fn missed_by(&self, id: ChunkserverId, now: Instant) -> usize {
         let by = self.missed.get(&id).into_iter().flat_map(BTreeMap::keys);
         by.filter(|from| self.misses(**from, id, now)).count()
+    }
+
+    /// Whether several can not reach a chunkserver, and each of them is missed by fewer. Then the fault is at its end.
+    fn is_most_missed(&self, id: ChunkserverId, now: Instant) -> bool {
+        let count = self.missed_by(id, now);
+        let by = self.missed.get(&id).into_iter().flat_map(BTreeMap::keys);
+        count > 1
+            && by.filter(|from| self.misses(**from, id, now)).all(|from| self.missed_by(*from, now) < count)
     }
 
     /// Whether a chunkserver takes no part in a copyset although it is up: the leader or most of `members` can not reach it. Needs a

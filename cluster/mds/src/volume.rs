@@ -241,7 +241,6 @@ impl Volumes {
     /// Adds the information that only soft state has.
     fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
-        // In the order in which the status locks them.
         let topology = self.context.topology();
         let leases = self.context.leases();
         let waiters = self.context.waiters();

@@ -99,10 +99,7 @@ fn a_follower_relays_for_a_gateway_until_its_link_is_back() -> Result<()> {
 fn leaders_leave_a_host_that_gets_no_large_packets() -> Result<()> {
     with_sick_chunkserver(Plan::default(), Fault::LargePacketsLost, |site, _, sick, id| {
         site.until_warned("out_of_reach", &[&format!("chunkserver {id} "), "MTU"])?;
-        site.until("the leaders to leave", |status| {
-            site.row(status, sick)["leaders"] == 0 && status["exit"] == 0
-        })
-        .map(drop)
+        until_demoted(site, sick, "bad_network")
     })
 }
 
