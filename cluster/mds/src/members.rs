@@ -44,6 +44,8 @@ pub struct Members {
     address: SocketAddr,
     /// The last card of each other server, and when it came.
     cards: Mutex<BTreeMap<MemberId, (Card, Instant)>>,
+    /// The leader that a gateway has last failed to reach, and when.
+    unreached_leader: Mutex<Option<(MemberId, Instant)>>,
     dismissal: watch::Sender<Option<Dismissal>>,
     /// Held from the check of a change until it is logged, so that two changes are not each judged alone.
     changing: tokio::sync::Mutex<()>,
@@ -70,8 +72,8 @@ impl Members {
         identity: Identity,
         address: SocketAddr,
     ) -> Self {
-        let (cards, dismissal, changing) = Default::default();
-        Self { terms, host, group, identity, address, cards, dismissal, changing }
+        let (cards, unreached_leader, dismissal, changing) = Default::default();
+        Self { terms, host, group, identity, address, cards, unreached_leader, dismissal, changing }
     }
 
     fn me(&self) -> MemberId {
@@ -129,6 +131,20 @@ impl Members {
         all.into_iter().map(|(_, address)| address.to_string()).collect()
     }
 
+    /// Notes the servers that a gateway does not reach. If the leader is one of them, the next greeting tells it.
+    pub fn note_unreached(&self, addresses: &[String]) {
+        if addresses.is_empty() {
+            return;
+        }
+        let leader = self.group.status().leader.map(member_of);
+        let is_unreached =
+            |(id, at): &(_, SocketAddr)| Some(*id) == leader && addresses.contains(&at.to_string());
+        if let Some((leader, _)) = self.others().into_iter().find(is_unreached) {
+            *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((leader, Instant::now()));
+        }
+    }
+
     /// This server's card for the server with this id and directory.
     fn card_for(&self, id: MemberId, store: &str) -> Card {
         let has = self
@@ -138,8 +154,10 @@ impl Members {
             .find(|other| other.node == node_of(id))
             .and_then(|other| other.matched);
         let Revision { history, index } = self.terms.ledger.revision();
+        let unreached = *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner);
         Card {
             id: self.me(),
+            unreached_leader: unreached.filter(|(_, at)| at.elapsed() < CARD_LIFE).map(|(leader, _)| leader),
             revision: Revision { history: history.max(self.identity.history), index },
             leads: self.group.status().role == Role::Leader,
             is_confirmed: self.terms.age.is_confirmed(),

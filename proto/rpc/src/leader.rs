@@ -26,6 +26,8 @@ use tonic::{Code, Request, Response, Status};
 pub(crate) const SERVERS: &str = "spline-mds";
 /// Key of the gRPC metadata that marks the answer of a server that does not lead.
 const NOT_LEADER: &str = "spline-not-leader";
+/// Key of the gRPC metadata that lists the servers which the caller has tried in vain.
+const UNREACHED: &str = "spline-unreached";
 /// Longest wait for a connection to the only server. A running one answers sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// A server that is silent for so long counts as dead, if there are others. They replace a silent leader after the same time.
@@ -56,6 +58,11 @@ pub fn is_not_leader(status: &Status) -> bool {
 /// The addresses that an answer lists.
 pub fn servers_in(metadata: &MetadataMap) -> Vec<String> {
     book::addresses(metadata.get(SERVERS).and_then(|value| value.to_str().ok()).unwrap_or_default())
+}
+
+/// The servers that the caller of a request has repeatedly failed to reach.
+pub fn unreached_in(metadata: &MetadataMap) -> Vec<String> {
+    book::addresses(metadata.get(UNREACHED).and_then(|value| value.to_str().ok()).unwrap_or_default())
 }
 
 /// Whether a call may be sent again although it may have been carried out.

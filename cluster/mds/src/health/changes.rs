@@ -80,6 +80,7 @@ fn remedied(kind: &str) -> &str {
         "replacing" => "the replacement of the authority waits for nobody",
         "key_missing" => "the metadata servers have the authority's key",
         "guest_waits" => "no gateway reports a request that waits",
+        "silent_gateway" => "no gateway with open volumes has lately fallen silent",
         "hanging_disk" => "no disk hangs",
         "slow_disk" => "no disk counts as slow",
         "bad_network" => "no chunkserver counts as badly reached",

@@ -25,6 +25,8 @@ pub struct Card {
     pub leads: bool,
     /// Whether its data is known to be the newest.
     pub is_confirmed: bool,
+    /// A leader that a gateway does not reach, although it reaches this server.
+    pub unreached_leader: Option<MemberId>,
     /// What it knows of the receiver.
     pub to: Receiver,
 }
@@ -71,6 +73,7 @@ impl Card {
             revision: Revision::default(),
             leads: false,
             is_confirmed: false,
+            unreached_leader: None,
             to: Receiver::default(),
         }
     }

@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::members::{MemberCommand, MemberId};
+use rand::seq::IteratorRandom;
 use spline_raft::Role;
 use spline_types::Level;
 use std::net::SocketAddr;
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A leader hands over if it has applied nothing for so long although it could. Raft notices a log that hangs sooner.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// A leader hands over for a gateway only after so long, because a change costs all others a pause.
+const LEADS_AT_LEAST: Duration = Duration::from_secs(10);
 /// Longest wait for a step. One that has lost its majority is planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
@@ -207,15 +210,20 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the gauges and raft's thresholds, and hands over if the tables hang, until the task is aborted. Never waits for the disk.
+    /// Sets the gauges and raft's thresholds, and hands over if the tables hang or a gateway does not reach this leader, until the task is
+    /// aborted. Never waits for the disk.
     pub async fn keep_watch(self: Arc<Self>) {
-        let mut moved = (None, Instant::now());
+        let (mut moved, mut leads_since) = ((None, Instant::now()), Instant::now());
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
             self.terms.metrics.members(leads.then(|| Seats::of(&self.group)).as_ref());
             if let Ok(config) = self.terms.ledger.peek(|state| self.terms.config.with(state.settings())) {
                 self.host.set_thresholds(config.thresholds());
+            }
+
+            if !leads || (leads_since.elapsed() >= LEADS_AT_LEAST && self.hand_over_for_gateway().await) {
+                leads_since = Instant::now();
             }
 
             let status = self.group.status();
@@ -235,6 +243,25 @@ impl Members {
                 moved.1 = Instant::now();
             }
         }
+    }
+
+    /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether there was such a gateway.
+    async fn hand_over_for_gateway(&self) -> bool {
+        let is_reached = |card: &Card, came: &Instant| {
+            card.unreached_leader == Some(self.me()) && came.elapsed() < CARD_LIFE
+        };
+        // At random, so that gateways that miss different servers come to one that all reach.
+        let heir = self
+            .cards()
+            .values()
+            .filter(|(card, came)| is_reached(card, came))
+            .map(|(card, _)| card.id)
+            .choose(&mut rand::rng());
+        let Some(heir) = heir else { return false };
+
+        let is_done = self.hand_over_to(&[heir]).await;
+        tracing::warn!(%heir, is_done, "a gateway reaches another metadata server but not this one, so that one leads; check the network and the firewall");
+        true
     }
 
     /// Lets one of these servers lead. Returns whether one could.

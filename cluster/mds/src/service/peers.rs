@@ -75,6 +75,7 @@ pub(super) fn message_of(card: Card) -> pb::MemberCard {
         revision: card.revision.index,
         leads: card.leads,
         confirmed: card.is_confirmed,
+        unreached_leader: card.unreached_leader.unwrap_or_default().0,
         to_store_uuid: card.to.store,
         to_is_removed: card.to.is_removed,
         to_has_index: card.to.has_index,
@@ -100,6 +101,7 @@ pub(super) fn card_of(card: pb::MemberCard) -> Result<Card, Refusal> {
         revision: Revision { history: card.history, index: card.revision },
         leads: card.leads,
         is_confirmed: card.confirmed,
+        unreached_leader: Some(MemberId(card.unreached_leader)).filter(|id| *id >= MemberId::FIRST),
         to: Receiver {
             store: card.to_store_uuid,
             is_removed: card.to_is_removed,

@@ -7,9 +7,19 @@ use crate::refusal::Refusal;
 use crate::session::{Opened, Renewed};
 use crate::state::record::Gateway;
 use crate::term::Term;
+use spline_rpc::leader::unreached_in;
 use spline_rpc::mds as pb;
 use spline_types::{CopysetId, Epoch, Level, SegmentIndex, VolumeId, VolumeName};
+use std::sync::Arc;
 use tonic::{Request, Response, Status};
+
+impl Service {
+    /// As [`Service::term`], with the request's message. A follower first notes whether the gateway misses the leader.
+    async fn term_for_gateway<T>(&self, request: Request<T>) -> Result<(Arc<Term>, T), Status> {
+        self.members.note_unreached(&unreached_in(request.metadata()));
+        Ok((self.term().await?, request.into_inner()))
+    }
+}
 
 #[tonic::async_trait]
 impl pb::sessions_server::Sessions for Service {
@@ -17,8 +27,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.open", async {
             let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
             let Opener { name, gateway, resumes, known } = Opener::of(&term, asked)?;
@@ -32,8 +41,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::WaitForVolumeRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.wait", async {
             let Opener { name, gateway, resumes, known } = Opener::of(&term, asked.open.unwrap_or_default())?;
             let opened = term
@@ -49,8 +57,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::StopWaitingRequest>,
     ) -> Result<Response<pb::StopWaitingReply>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.stop_waiting", async {
             term.context.waiters().release(VolumeId::new(asked.volume_id), asked.waiter);
             Ok(pb::StopWaitingReply {})
@@ -62,8 +69,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.take_over", async {
             let Opener { name, gateway, resumes, known } = Opener::of(&term, asked)?;
             let opened = term.sessions.take_over(&name, &gateway, resumes, known).await?;
@@ -76,8 +82,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::RenewSessionsRequest>,
     ) -> Result<Response<pb::RenewSessionsReply>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.renew", async {
             term.context.seen(Revision { history: asked.history, index: asked.revision })?;
             let sessions: Vec<_> = asked
@@ -112,8 +117,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.close", async {
             term.sessions.close(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch)).await?;
             Ok(pb::CloseSessionReply {})
@@ -125,8 +129,7 @@ impl pb::sessions_server::Sessions for Service {
         &self,
         request: Request<pb::AllocateSegmentRequest>,
     ) -> Result<Response<pb::Segment>, Status> {
-        let asked = request.into_inner();
-        let term = self.term().await?;
+        let (term, asked) = self.term_for_gateway(request).await?;
         self.serve("sessions.allocate_segment", async {
             let index = SegmentIndex::new(asked.index);
             let copysets = term

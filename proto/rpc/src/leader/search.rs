@@ -1,6 +1,6 @@
 //! One call's search for the leader: which servers it has tried, and what they have said.
 
-use super::{Call, Failure, Leader, Repeat, SERVERS, is_not_leader, is_passing, lock};
+use super::{Call, Failure, Leader, Repeat, SERVERS, UNREACHED, is_not_leader, is_passing, lock};
 use crate::caller::name_user;
 use crate::cluster_id::ClusterId;
 use crate::fault::cause_of;
@@ -19,6 +19,8 @@ pub(super) struct Search<'a> {
     call: Call<'a>,
     begun: Instant,
     round: Round,
+    /// How often each server has given no answer.
+    misses: BTreeMap<String, u32>,
 }
 
 /// One try at each server.
@@ -33,7 +35,7 @@ struct Round {
 
 impl<'a> Search<'a> {
     pub(super) fn new(leader: &'a Leader, call: Call<'a>) -> Self {
-        Self { leader, call, begun: Instant::now(), round: Round::default() }
+        Self { leader, call, begun: Instant::now(), round: Round::default(), misses: BTreeMap::new() }
     }
 
     /// The next server to try, and a connection to it. Waits during an election.
@@ -44,7 +46,7 @@ impl<'a> Search<'a> {
                     match self.leader.reach(&address, self.call.repeat).await {
                         Ok(channel) => return Ok((address, channel)),
                         Err(why) => {
-                            self.leader.missed(&address);
+                            self.missed(&address);
                             self.round.tried.insert(address, why);
                         }
                     }
@@ -81,10 +83,15 @@ impl<'a> Search<'a> {
 
         self.round.has_followers |= is_follower;
         if ClusterId::named_in(status.metadata()).is_none() {
-            self.leader.missed(&address);
+            self.missed(&address);
         }
         self.round.tried.insert(address, cause_of(&status));
         Ok(())
+    }
+
+    fn missed(&mut self, address: &str) {
+        self.leader.missed(address);
+        *self.misses.entry(address.to_owned()).or_default() += 1;
     }
 
     /// Learns the servers that an answer lists. False if it is from another cluster.
@@ -111,6 +118,15 @@ impl<'a> Search<'a> {
         }
         if let Some(user) = &self.leader.user {
             name_user(request.metadata_mut(), user);
+        }
+
+        // One miss may be a lost packet.
+        let unreached =
+            Vec::from_iter(self.misses.iter().filter(|(_, count)| **count > 1).map(|(at, _)| at.as_str()));
+        if !unreached.is_empty()
+            && let Ok(value) = unreached.join(",").parse()
+        {
+            request.metadata_mut().insert(UNREACHED, value);
         }
         request
     }
