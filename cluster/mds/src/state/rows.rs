@@ -170,3 +170,6 @@ fn write<T: Serialize>(row: &T) -> Vec<u8> {
 fn read<T: DeserializeOwned>(key: Key, row: &[u8]) -> Result<T, String> {
     serde_json::from_slice(row).map_err(|error| format!("damaged metadata row: key={key:?} error={error}"))
 }
+
+#[cfg(test)]
+mod tests;

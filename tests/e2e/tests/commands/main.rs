@@ -2,4 +2,5 @@
 
 mod config_files;
 mod dev;
+mod interface;
 mod manual;

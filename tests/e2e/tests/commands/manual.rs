@@ -13,16 +13,16 @@ fn is_name(text: &str) -> bool {
 }
 
 /// A row of a table that begins with the name of a setting or a metric.
-struct Row {
+pub(crate) struct Row {
     /// The heading above the table.
-    section: String,
-    name: String,
+    pub(crate) section: String,
+    pub(crate) name: String,
     /// The other cells.
-    cells: Vec<String>,
+    pub(crate) cells: Vec<String>,
 }
 
 /// The rows of all tables in a page of docs/.
-fn rows(page: &str) -> anyhow::Result<Vec<Row>> {
+pub(crate) fn rows(page: &str) -> anyhow::Result<Vec<Row>> {
     let text = std::fs::read_to_string(graph::root().join("docs").join(page))?;
     let (mut section, mut rows) = (String::new(), Vec::new());
     for line in text.lines() {

@@ -1,0 +1,235 @@
+//! The public names stay. The files in `tests/e2e/interface` list them; `SPLINE_PIN=1` adds new ones, and never removes any.
+
+use crate::manual::rows;
+use anyhow::{Context, Result, ensure};
+use protox::prost_reflect::{DescriptorPool, Kind};
+use serde_json::Value;
+use spline_harness::cluster::START_LIMIT;
+use spline_harness::{Dev, binaries, tempdir, tool, wait_until};
+use spline_tidy::graph::root;
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const PROGRAMS: [&str; 7] = [
+    "spline",
+    "spline-chunkserver",
+    "spline-gateway",
+    "spline-mds",
+    "spline-nbds",
+    "spline-nebd",
+    "spline-worker",
+];
+
+type Names = BTreeSet<String>;
+
+fn golden_dir() -> PathBuf {
+    root().join("tests/e2e/interface")
+}
+
+/// The paths in a directory.
+fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// The lines of all files in a directory.
+fn names_in(dir: &Path) -> Result<Names> {
+    let mut names = Names::new();
+    for file in entries(dir)?.iter().filter(|path| path.is_file()) {
+        names.extend(fs::read_to_string(file)?.lines().map(str::to_owned));
+    }
+    Ok(names)
+}
+
+fn ensure_pinned(file: &str, found: &Names) -> Result<()> {
+    let path = golden_dir().join(file);
+    let pinned = Names::from_iter(fs::read_to_string(&path)?.lines().map(str::to_owned));
+
+    let gone = Vec::from_iter(pinned.difference(found));
+    ensure!(gone.is_empty(), "users rely on these names of {file}, bring them back: {gone:#?}");
+
+    if std::env::var_os("SPLINE_PIN").is_some() {
+        return Ok(fs::write(path, String::from_iter(found.iter().flat_map(|name| [name.as_str(), "\n"])))?);
+    }
+    let new = Vec::from_iter(found.difference(&pinned));
+    ensure!(new.is_empty(), "{file} lacks these names; to promise them, run with SPLINE_PIN=1: {new:#?}");
+    Ok(())
+}
+
+#[test]
+fn what_releases_have_offered_is_pinned() -> Result<()> {
+    let (released, pinned) = (names_in(&golden_dir().join("released"))?, names_in(&golden_dir())?);
+    let lacking = Vec::from_iter(released.difference(&pinned));
+    ensure!(!released.is_empty() && lacking.is_empty(), "{lacking:#?}");
+    Ok(())
+}
+
+/// Adds a command, its flags and its subcommands, as `--help` shows them.
+fn add_command(command: &str, names: &mut Names) -> Result<()> {
+    let mut words = command.split(' ');
+    let program = binaries::find(words.next().context("no program")?)?;
+    let help = tool::run(Command::new(program).args(words).arg("--help"))?;
+    names.insert(format!("command {command}"));
+
+    let mut section = "";
+    for line in help.lines() {
+        let (text, depth) = (line.trim_start(), line.len() - line.trim_start().len());
+        let first = text.split(' ').next().unwrap_or_default();
+        match depth {
+            0 if !text.is_empty() => section = text,
+            2 if section == "Commands:" && first != "help" => {
+                add_command(&format!("{command} {first}"), names)?
+            }
+            2 | 6 if !section.starts_with("Example") => {
+                let flags = text.split([' ', ',']).filter(|word| !word.is_empty());
+                let flags = flags.take_while(|word| word.starts_with('-'));
+                let flags = flags.filter_map(|word| word.split(['[', '=']).next());
+                names.extend(flags.map(|flag| format!("flag {command} {flag}")));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn commands_and_flags_stay() -> Result<()> {
+    let mut names = Names::new();
+    PROGRAMS.iter().try_for_each(|program| add_command(program, &mut names))?;
+    ensure_pinned("commands.txt", &names)
+}
+
+/// The tests of `manual` show that the pages name just the settings and metrics that the programs have.
+#[test]
+fn settings_and_metrics_stay() -> Result<()> {
+    let settings = rows("configuration.md")?.into_iter().filter_map(|row| {
+        let Some((table, program)) = row.section.split_once(" of ") else {
+            return PROGRAMS
+                .contains(&&*row.section)
+                .then(|| format!("setting {}.{}", row.section, row.name));
+        };
+        let table = table.strip_prefix("[[")?.strip_suffix("]]")?;
+        Some(format!("setting {program}.{table}.{}", row.name))
+    });
+    ensure_pinned("settings.txt", &settings.collect())?;
+
+    let mut metrics = Names::new();
+    for row in rows("metrics.md")?.iter().filter(|row| row.name.starts_with("spline_")) {
+        let labels = row.cells.get(1).context("no labels")?.split('`').skip(1).step_by(2);
+        metrics.extend(labels.map(|label| format!("label {}.{label}", row.name)));
+        metrics.insert(format!("metric {}", row.name));
+    }
+    ensure_pinned("metrics.txt", &metrics)
+}
+
+fn add_fields(path: &str, value: &Value, names: &mut Names) {
+    match value {
+        Value::Array(all) => all.iter().for_each(|inner| add_fields(&format!("{path}[]"), inner, names)),
+        Value::Object(all) => {
+            for (key, inner) in all {
+                let path = format!("{path}.{key}");
+                names.insert(format!("json {path}"));
+                // These come and go.
+                if !matches!(key.as_str(), "warnings" | "rebuild" | "drain") {
+                    add_fields(&path, inner, names);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+#[test]
+fn json_fields_stay() -> Result<()> {
+    let dir = tempdir()?;
+    let (dev, mut names) = (Dev::start(&dir.path().join("dev"))?, Names::new());
+    let store = dir.path().join("store");
+    fs::create_dir(&store)?;
+    wait_until("a worker", START_LIMIT, || Ok(dev.spline(&["task", "ls"])?["workers"].get(0).map(drop)))?;
+
+    for (command, arguments) in [
+        ("volume create", "a 64M"),
+        ("volume info", "a"),
+        ("volume resize", "a 128M"),
+        ("volume set", "a iops=1000"),
+        ("volume rename", "a b"),
+        ("snapshot create", "b@one"),
+        ("snapshot rename", "b@one two"),
+        ("clone", "b@two c"),
+        ("children", "b@two"),
+        ("snapshot ls", "b"),
+        ("snapshot schedule", "b daily keep 2"),
+        ("backup store", &format!("add local {}", store.display())),
+        ("backup store ls", ""),
+        ("backup create", "b"),
+        ("backup ls", ""),
+        ("backup verify", ""),
+        ("flatten", "c"),
+        ("task ls", "--all"),
+        ("nbd export", "c"),
+        ("nbd ls", ""),
+        ("volume ls", ""),
+        ("gateway status", ""),
+        ("nbd rm", "c"),
+        ("vhost export", "c"),
+        ("vhost ls", ""),
+        ("vhost rm", "c"),
+        ("volume rm", "c --yes"),
+        ("snapshot rm", "b@two --yes"),
+        ("cluster status", ""),
+        ("cluster scrub", "b"),
+        ("cluster set", ""),
+        ("mds status", ""),
+        ("host ls", ""),
+        ("audit", ""),
+    ] {
+        let words = Vec::from_iter(command.split(' ').chain(arguments.split_whitespace()));
+        add_fields(command, &dev.spline(&words).with_context(|| command.to_owned())?, &mut names);
+    }
+    ensure_pinned("json.txt", &names)
+}
+
+#[test]
+fn protobuf_descriptors_stay() -> Result<()> {
+    let dir = root().join("proto/rpc/proto");
+    let pool = DescriptorPool::from_file_descriptor_set(protox::compile(entries(&dir)?, [&dir])?)?;
+    let mut names = Names::new();
+
+    for call in pool.services().flat_map(|service| Vec::from_iter(service.methods())) {
+        let (input, output) = (call.input(), call.output());
+        let stream = if call.is_server_streaming() { "stream " } else { "" };
+        names.insert(format!("rpc {} {} -> {stream}{}", call.full_name(), input.name(), output.name()));
+    }
+    for field in pool.all_messages().flat_map(|message| Vec::from_iter(message.fields())) {
+        let kind = match field.kind() {
+            Kind::Message(message) => message.name().to_owned(),
+            Kind::Enum(values) => values.name().to_owned(),
+            scalar => format!("{scalar:?}"),
+        };
+        let count = if field.is_list() { "repeated " } else { "" };
+        names.insert(format!("field {} = {} {count}{kind}", field.full_name(), field.number()));
+    }
+    for value in pool.all_enums().flat_map(|values| Vec::from_iter(values.values())) {
+        names.insert(format!("value {} = {}", value.full_name(), value.number()));
+    }
+    ensure_pinned("protobuf.txt", &names)
+}
+
+#[test]
+fn installed_files_stay() -> Result<()> {
+    let (programs, to) = (tempdir()?, tempdir()?);
+    for program in PROGRAMS {
+        // Copying the real ones would take seconds.
+        symlink("/bin/true", programs.path().join(program))?;
+    }
+
+    let mut install = Command::new("make");
+    install.arg("install").current_dir(root()).env_remove("MAKEFLAGS");
+    tool::run(install.env("BIN_DIR", programs.path()).env("DESTDIR", to.path()))?;
+
+    let listed =
+        tool::run(Command::new("find").arg(to.path()).args(["!", "-type", "d", "-printf", "file /%P\\n"]))?;
+    ensure_pinned("files.txt", &listed.lines().map(str::to_owned).collect())
+}
