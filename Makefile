@@ -155,8 +155,8 @@ install: paths
 	install -m 644 systemd/sysusers.conf "$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf"
 	install -m 644 systemd/tmpfiles.conf "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf"
 	install -D -m 644 systemd/60-spline.rules "$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
-	install -D -m 644 -t "$(DESTDIR)$(PREFIX)/share/spline/monitoring" monitoring/*
-	install -D -m 755 -t "$(DESTDIR)$(PREFIX)/share/spline/libvirt" libvirt/hook
+	install -D -m 644 -t "$(DESTDIR)$(PREFIX)/share/spline/monitoring" integrations/monitoring/*
+	install -D -m 755 -t "$(DESTDIR)$(PREFIX)/share/spline/libvirt" integrations/libvirt/hook
 	install -m 644 docs/*.md "$(DESTDIR)$(PREFIX)/share/doc/spline"
 	for name in $(CONFIGS); do \
 		test -e "$(DESTDIR)/etc/spline/$$name" || install -m 644 systemd/config/$$name "$(DESTDIR)/etc/spline/$$name" || exit 1; \

@@ -1,4 +1,4 @@
-//! What operators look at: `spline top`, and the alert rules and the dashboard in `monitoring/`.
+//! What operators look at: `spline top`, and the alert rules and the dashboard in `integrations/monitoring/`.
 
 mod prometheus;
 mod rules;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 /// The directory with the files under test.
 fn dir() -> PathBuf {
-    spline_tidy::graph::root().join("monitoring")
+    spline_tidy::graph::root().join("integrations/monitoring")
 }
 
 fn read(name: &str) -> anyhow::Result<String> {

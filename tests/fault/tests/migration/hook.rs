@@ -1,4 +1,4 @@
-//! `libvirt/hook`, called in libvirt's order, and `spline export`. A script plays virsh; tests/e2e/tests/soak has the real one.
+//! `integrations/libvirt/hook`, called in libvirt's order, and `spline export`. A script plays virsh; tests/e2e/tests/soak has the real one.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
-const HOOK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../libvirt/hook");
+const HOOK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../integrations/libvirt/hook");
 /// virsh knows the domain only by its UUID. Anything else finds another domain, as a name does that is also an id.
 const DEFINE: &str = r#"
 printf '#!/bin/sh\ncd %s; case "$*" in *" $(cat uuid)") cat state;; *) echo "running (booted)";; esac; echo >>asked\n' "$PWD" >virsh

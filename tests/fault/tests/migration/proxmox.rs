@@ -1,4 +1,4 @@
-//! The storage plugin of Proxmox VE, with two gateways as its nodes. The cases are in `proxmox/tests/plugin.t`.
+//! The storage plugin of Proxmox VE, with two gateways as its nodes. The cases are in `integrations/proxmox/tests/plugin.t`.
 
 use spline_harness::{Cluster, Host, Tool, binaries};
 use std::os::unix::fs::{DirBuilderExt, symlink};
