@@ -2,12 +2,10 @@
 //!
 //! Called by `main`. Must not know how commands are carried out.
 
-mod habits;
-pub mod size;
-pub mod value;
+mod aliases;
 
+use crate::flags::size::NewSize;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use size::NewSize;
 use spline_nbd_device::Device;
 use spline_process::config::{path, rate};
 use spline_types::{ByteSize, LimitChange, OnUnavailable, VolumeName};
@@ -31,7 +29,7 @@ pub(crate) const MIGRATE: &str = "Be the destination of a live migration: read w
 #[command(
     name = "spline",
     version,
-    mut_subcommands = habits::accept,
+    mut_subcommands = aliases::accept,
     after_help = "Example:\n  spline dev                          try a whole cluster in one process\n  spline volume create disk0 10G\n  spline nbd export disk0 --socket /tmp/disk0.sock\n\nExit status: 0 success, 1 failure, 2 wrong usage.\nAn empty environment variable counts as not set. With --json, errors are printed as JSON too, on standard error.\n\nThe commands volume and cluster ask this host's gateway which cluster it belongs to, and refuse to change another\ncluster. The gateway's address is in SPLINE_GATEWAY_ADMIN; set it to none to skip this check."
 )]
 pub struct Cli {
@@ -71,20 +69,20 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(Volume),
     /// Create, list, rename and delete snapshots, roll a volume back
-    #[command(subcommand, visible_alias = "snap", after_help = format!("Example:\n  spline snapshot create vm1@monday\n\n{}", crate::exit::HELP))]
-    Snapshot(crate::snapshot::SnapshotCommand),
+    #[command(subcommand, visible_alias = "snap", after_help = format!("Example:\n  spline snapshot create vm1@monday\n\n{}", crate::ui::exit::HELP))]
+    Snapshot(crate::commands::snapshot::SnapshotCommand),
     /// Commands on clones.
     #[command(flatten)]
-    Clones(crate::clone::CloneCommand),
+    Clones(crate::commands::clone::CloneCommand),
     /// Copy into a clone what it still reads from its parent or backup, also while it is in use. Needs a worker
-    #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::exit::HELP))]
-    Flatten(crate::task::Flatten),
+    #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::ui::exit::HELP))]
+    Flatten(crate::commands::task::Flatten),
     /// Back volumes up to S3 or a directory, and restore them. Needs a worker
-    #[command(subcommand, after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::exit::HELP))]
-    Backup(crate::volume_backup::VolumeBackupCommand),
+    #[command(subcommand, after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::ui::exit::HELP))]
+    Backup(crate::commands::backup::VolumeBackupCommand),
     /// List, wait for and cancel what the workers do
-    #[command(subcommand, after_help = format!("Example:\n  spline task ls\n\n{}", crate::exit::HELP))]
-    Task(crate::task::TaskCommand),
+    #[command(subcommand, after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit::HELP))]
+    Task(crate::commands::task::TaskCommand),
     /// Serve volumes to NBD clients
     #[command(subcommand, after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock")]
     Nbd(Nbd),
@@ -92,14 +90,14 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
     Vhost(Vhost),
     /// Start, stop and take over the exports of guests; for programs that run and migrate them
-    #[command(subcommand, after_help = format!("Example:\n  spline export start disk0 --migrate\n\n{}", crate::exit::HELP))]
-    Export(crate::export::command::ExportCommand),
+    #[command(subcommand, after_help = format!("Example:\n  spline export start disk0 --migrate\n\n{}", crate::ui::exit::HELP))]
+    Export(crate::commands::export::ExportCommand),
     /// What libvirt runs to give its domains their disks
     #[command(
         subcommand,
         after_help = "Example:\n  install -D /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
     )]
-    Libvirt(crate::libvirt::LibvirtCommand),
+    Libvirt(crate::commands::libvirt::LibvirtCommand),
     /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(Cluster),
@@ -107,7 +105,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  spline status --wait 1min")]
     Status {
         /// Wait until every copyset is healthy, at most for this time
-        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         wait: Option<u32>,
         /// List every copyset
         #[arg(long)]
@@ -115,20 +113,20 @@ pub enum Command {
     },
     /// Let hosts join the cluster, list and remove them, renew their keys
     #[command(subcommand, after_help = "Example:\n  spline host add host2 host3")]
-    Host(crate::host::HostCommand),
+    Host(crate::commands::host::HostCommand),
     /// Make this host a part of a cluster, with a token from `spline host add`. Needs root
     #[command(
         after_help = "Examples:\n  spline join 10.0.0.1:6700 spl1-…\n  spline join 10.0.0.1:6700 - < token        other users do not see the token"
     )]
-    Join(crate::join::Join),
+    Join(crate::commands::join::Join),
     /// Show and replace the authority that signs the certificates of hosts
     #[command(subcommand, after_help = "Example:\n  spline authority show")]
-    Authority(crate::authority::AuthorityCommand),
+    Authority(crate::commands::authority::AuthorityCommand),
     /// Show who has done what, when, from where, and with what outcome
     #[command(
         after_help = "Examples:\n  spline audit disk0\n  spline audit --user alice --since 2h\n  spline audit --action host.join --failed"
     )]
-    Audit(crate::audit::Audit),
+    Audit(crate::commands::audit::Audit),
     /// Show and remove metadata servers, back up the metadata
     #[command(subcommand, after_help = "Example:\n  spline mds status")]
     Mds(Mds),
@@ -136,7 +134,7 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  spline gateway status")]
     Gateway(Gateway),
     /// Show the busiest volumes and the slowest disks of the cluster, every second, until q is pressed
-    Top(crate::top::Top),
+    Top(crate::commands::top::Top),
     /// Run a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
     #[command(
         after_help = "Examples:\n  spline dev                 data stays in ./.dev\n  spline dev --check         write, read back, verify through NBD, then stop"
@@ -162,7 +160,7 @@ pub enum Volume {
     )]
     Create {
         /// The volume's name
-        #[arg(value_parser = value::new_volume)]
+        #[arg(value_parser = crate::flags::value::new_volume)]
         name: VolumeName,
         /// The volume's size, such as 10G or 512MiB (both are powers of two)
         #[arg(required_unless_present = "size_flag")]
@@ -178,7 +176,7 @@ pub enum Volume {
         #[arg(long, default_value = "wait", value_name = "POLICY")]
         on_unavailable: OnUnavailable,
         /// Limit what the volume's clients may do together, as in `volume set`; several times for several limits
-        #[arg(long = "limit", value_name = "LIMIT=VALUE", value_parser = size::limit)]
+        #[arg(long = "limit", value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
         limits: Vec<LimitChange>,
     },
     /// List all volumes
@@ -188,14 +186,14 @@ pub enum Volume {
     #[command(after_help = "Example:\n  spline volume info disk0")]
     Info {
         /// The volume's name
-        #[arg(value_parser = value::volume)]
+        #[arg(value_parser = crate::flags::value::volume)]
         name: VolumeName,
     },
     /// Enlarge a volume; guests see the new size at once or when they reconnect
     #[command(after_help = "Examples:\n  spline volume resize disk0 20G\n  spline volume resize disk0 +10G")]
     Resize {
         /// The volume's name
-        #[arg(value_parser = value::volume)]
+        #[arg(value_parser = crate::flags::value::volume)]
         name: VolumeName,
         /// The volume's new size, which must not be smaller than the old one; or + and what to add
         #[arg(required_unless_present = "size_flag", allow_hyphen_values = true)]
@@ -217,20 +215,20 @@ pub enum Volume {
     )]
     Set {
         /// The volume's name
-        #[arg(value_parser = value::limited)]
+        #[arg(value_parser = crate::flags::value::limited)]
         name: VolumeName,
         /// What to limit, such as iops=500 or bandwidth=100M
-        #[arg(required = true, value_name = "LIMIT=VALUE", value_parser = size::limit)]
+        #[arg(required = true, value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
         limits: Vec<LimitChange>,
     },
     /// Rename a volume; it must not be exported
     #[command(after_help = "Example:\n  spline volume rename disk0 web-1")]
     Rename {
         /// The volume's name
-        #[arg(value_parser = value::volume)]
+        #[arg(value_parser = crate::flags::value::volume)]
         name: VolumeName,
         /// The volume's new name
-        #[arg(value_parser = value::new_volume)]
+        #[arg(value_parser = crate::flags::value::new_volume)]
         new_name: VolumeName,
         /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
         #[arg(long)]
@@ -241,7 +239,7 @@ pub enum Volume {
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
     Rm {
         /// The volume's name
-        #[arg(value_parser = value::volume)]
+        #[arg(value_parser = crate::flags::value::volume)]
         name: VolumeName,
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -251,7 +249,7 @@ pub enum Volume {
         force: bool,
         /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its clones go on working in any case
         #[arg(long, value_enum)]
-        snapshots: Option<value::ItsSnapshots>,
+        snapshots: Option<crate::flags::value::ItsSnapshots>,
     },
     /// Commands that copy content.
     #[command(flatten)]
@@ -313,7 +311,7 @@ pub enum Nbd {
     UnmapAll {
         /// Wait until nobody uses the devices. One that has answered no request for this long is disconnected by force: its users get
         /// errors, and lose what they have not written yet
-        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         until_stuck: Option<u32>,
         /// Directory of the status files
         #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
@@ -328,15 +326,15 @@ pub enum Nbd {
     },
     /// Print the element that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
-    Xml(crate::libvirt::print::Wanted),
+    Xml(crate::commands::libvirt::print::Wanted),
     /// Manage the clients that may use this host's exports over TLS
     #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]
-    Client(crate::nbd_tls::ClientCommand),
+    Client(crate::commands::nbd::tls::ClientCommand),
     /// Make the certificate by which clients know a server of NBD over TLS. Connected clients notice nothing
     #[command(
         after_help = "Examples:\n  spline nbd certify host1.example.org 10.0.0.1\n  spline nbd certify host2 10.0.0.2 --out host2.pem"
     )]
-    Certify(crate::nbd_tls::Certify),
+    Certify(crate::commands::nbd::tls::Certify),
 }
 
 /// What to export to NBD clients, and where.
@@ -387,7 +385,7 @@ pub struct MapAll {
 #[derive(Args, Debug)]
 pub struct Export {
     /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the gateway may serve
-    #[arg(value_parser = value::exported)]
+    #[arg(value_parser = crate::flags::value::exported)]
     pub volume: String,
     /// Refuse writes
     #[arg(long)]
@@ -441,7 +439,7 @@ pub enum Vhost {
     },
     /// Print the elements that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline vhost xml disk0 --target vdb")]
-    Xml(crate::libvirt::print::Wanted),
+    Xml(crate::commands::libvirt::print::Wanted),
 }
 
 /// What to export to a virtual machine, and how.
@@ -476,7 +474,7 @@ pub enum Cluster {
     )]
     Status {
         /// Wait until every copyset is healthy, at most for this time, such as 1min or 60 (seconds); then fail, and say what is missing
-        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         wait: Option<u32>,
         /// List every copyset, not only the first that are not healthy
         #[arg(long)]
@@ -484,10 +482,10 @@ pub enum Cluster {
     },
     /// Commands on disks.
     #[command(flatten)]
-    Disks(crate::cluster::disks::Command),
+    Disks(crate::commands::cluster::disks::Command),
     /// Commands that close and open the cluster.
     #[command(flatten)]
-    Access(crate::cluster::access::Command),
+    Access(crate::commands::cluster::access::Command),
     /// Check all disks: read every block, compare the replicas, and mend what is damaged. The chunkservers also do that all the time, slowly
     #[command(
         after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was mended\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
@@ -499,7 +497,7 @@ pub enum Cluster {
     )]
     Set {
         /// What to change, such as replicas=3
-        #[arg(value_name = "KEY=VALUE", value_parser = size::setting)]
+        #[arg(value_name = "KEY=VALUE", value_parser = crate::flags::size::setting)]
         settings: Vec<String>,
         /// Also lower the number of replicas, which deletes copies of all data
         #[arg(long, short)]
@@ -533,14 +531,14 @@ pub enum Mds {
     },
     /// Backups, and what follows a restore.
     #[command(flatten)]
-    Backup(crate::backup::BackupCommand),
+    Backup(crate::commands::mds::backup::BackupCommand),
 }
 
 /// What to check, and whether to wait for it.
 #[derive(Args, Debug)]
 pub struct Scrub {
     /// Check only the data of this volume
-    #[arg(conflicts_with = "status", value_parser = value::volume)]
+    #[arg(conflicts_with = "status", value_parser = crate::flags::value::volume)]
     pub volume: Option<VolumeName>,
     /// Most bytes that each chunkserver reads per second, such as 50M (default: no limit)
     #[arg(long, value_name = "BYTES", conflicts_with = "status", value_parser = rate::parse)]

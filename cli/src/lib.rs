@@ -1,59 +1,35 @@
 //! `spline`: the command line, and a whole cluster in one process to try Spline (`spline dev`).
 //!
 //! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an export, the libraries of the other
-//! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on disk.
+//! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on
+//! disk.
 //!
-//! Modules in the order of a command: [`args`] → [`volume`], [`snapshot`], [`clone`], [`nbd`], [`vhost`], [`cluster`],
-//! [`volume_backup`], [`schedule`], [`task`], [`libvirt`], [`host`], [`join`], [`authority`], [`audit`],
-//! [`gateway`], [`top`], [`dev`] → [`confirm`] → [`service`] → [`mds`], [`limits`], [`device`], [`export`], [`nebd`], [`nbd_client`] →
-//! [`shell`] → [`progress`], [`output`], [`exit`].
+//! Modules in the order of a command: [`args`] → [`commands::volume`], [`commands::snapshot`], [`commands::clone`], [`commands::nbd`],
+//! [`commands::vhost`], [`commands::cluster`], [`commands::backup`], [`commands::schedule`], [`commands::task`], [`commands::libvirt`],
+//! [`commands::host`], [`commands::join`], [`commands::authority`], [`commands::audit`], [`commands::gateway`], [`commands::top`],
+//! [`commands::dev`] → [`ui::confirm`] → [`service`] → [`mds`], [`ui::limits`], [`commands::nbd::map`], [`exports`], [`exports::nebd`],
+//! [`exports::nbd_client`] → [`ui::shell`] → [`ui::progress`], [`ui::output`], [`ui::exit`].
 
 pub mod args;
-pub mod audit;
-pub mod authority;
-pub mod backup;
-pub mod clone;
-pub mod cluster;
-pub mod confirm;
-pub mod dev;
-pub mod device;
-pub mod exit;
-pub mod export;
-pub mod gateway;
-pub mod host;
-pub mod join;
-pub mod libvirt;
-pub mod limits;
+pub mod commands;
+pub mod exports;
+pub mod flags;
+pub mod gateway_admin;
 pub mod mds;
-pub mod members;
-pub mod nbd;
-pub mod nbd_client;
-pub mod nbd_tls;
-pub mod nebd;
-pub mod output;
-pub mod progress;
 mod reach;
-pub mod schedule;
 pub mod service;
-pub mod shell;
-pub mod snapshot;
-mod systemd;
-pub mod task;
-pub mod top;
 pub mod transfer;
-pub mod vhost;
-pub mod volume;
-pub mod volume_backup;
+pub mod ui;
 
 use clap::CommandFactory;
-use output::{Output, WrongUsage};
 use spline_process::{VERSION, environment};
 use std::process::ExitCode;
+use ui::output::{Output, WrongUsage};
 
 /// Exit status for wrong usage.
 const WRONG_USAGE: u8 = 2;
 
-/// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2 wrong usage, or one of [`exit`].
+/// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2 wrong usage, or one of [`ui::exit`].
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     let json = arguments.iter().take_while(|argument| *argument != "--").any(|argument| argument == "--json");
@@ -65,10 +41,12 @@ pub fn main() -> ExitCode {
     let tells_why = tells_why(&cli.command);
     match run(cli, output) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<cluster::NotServing>() => ExitCode::from(cluster::NOT_SERVING),
+        Err(error) if error.is::<commands::cluster::NotServing>() => {
+            ExitCode::from(commands::cluster::NOT_SERVING)
+        }
         Err(error) => {
             output.fail(&error);
-            match error.downcast_ref::<exit::Refused>() {
+            match error.downcast_ref::<ui::exit::Refused>() {
                 Some(refused) if tells_why => refused.status().into(),
                 _ if error.is::<WrongUsage>() => WRONG_USAGE.into(),
                 _ => ExitCode::FAILURE,
@@ -77,7 +55,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Whether a command has the statuses of [`exit`].
+/// Whether a command has the statuses of [`ui::exit`].
 fn tells_why(command: &args::Command) -> bool {
     use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Status, Top, Volume};
     matches!(command, Volume(args::Volume::Transfer(_)))
@@ -98,7 +76,7 @@ fn tells_why(command: &args::Command) -> bool {
 /// Reports wrong usage, or prints the help that was asked for.
 fn refuse(error: &clap::Error, json: bool) -> ExitCode {
     match error.use_stderr() && json {
-        true => Output { json }.fail(&anyhow::anyhow!(output::first_paragraph(&error.to_string()))),
+        true => Output { json }.fail(&anyhow::anyhow!(ui::output::first_paragraph(&error.to_string()))),
         // If this can not be printed, neither can an error about it.
         false => _ = error.print(),
     }
@@ -111,35 +89,35 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         transfer::warn_unless_raw(volume, output);
     }
     match cli.command {
-        args::Command::Host(command) => block_on(host::run(command, &mds()?, output)),
-        args::Command::Audit(wanted) => block_on(audit::run(wanted, &mds()?, output)),
-        args::Command::Join(wanted) => block_on(join::run(wanted, &cli.global.trust_dir, output)),
-        args::Command::Authority(command) => block_on(authority::run(command, &mds()?, output)),
-        args::Command::Volume(command) => block_on(volume::run(command, &mds()?, output)),
-        args::Command::Snapshot(command) => block_on(snapshot::run(command, &mds()?, output)),
-        args::Command::Clones(command) => block_on(clone::run(command, &mds()?, output)),
-        args::Command::Flatten(wanted) => block_on(task::flatten(wanted, &mds()?, output)),
-        args::Command::Backup(command) => block_on(volume_backup::run(command, &mds()?, output)),
-        args::Command::Task(command) => block_on(task::run(command, &mds()?, output)),
-        args::Command::Cluster(command) => block_on(cluster::run(command, &mds()?, output)),
+        args::Command::Host(command) => block_on(commands::host::run(command, &mds()?, output)),
+        args::Command::Audit(wanted) => block_on(commands::audit::run(wanted, &mds()?, output)),
+        args::Command::Join(wanted) => block_on(commands::join::run(wanted, &cli.global.trust_dir, output)),
+        args::Command::Authority(command) => block_on(commands::authority::run(command, &mds()?, output)),
+        args::Command::Volume(command) => block_on(commands::volume::run(command, &mds()?, output)),
+        args::Command::Snapshot(command) => block_on(commands::snapshot::run(command, &mds()?, output)),
+        args::Command::Clones(command) => block_on(commands::clone::run(command, &mds()?, output)),
+        args::Command::Flatten(wanted) => block_on(commands::task::flatten(wanted, &mds()?, output)),
+        args::Command::Backup(command) => block_on(commands::backup::run(command, &mds()?, output)),
+        args::Command::Task(command) => block_on(commands::task::run(command, &mds()?, output)),
+        args::Command::Cluster(command) => block_on(commands::cluster::run(command, &mds()?, output)),
         args::Command::Status { wait, copysets } => {
-            block_on(cluster::run(args::Cluster::Status { wait, copysets }, &mds()?, output))
+            block_on(commands::cluster::run(args::Cluster::Status { wait, copysets }, &mds()?, output))
         }
-        args::Command::Mds(command) => block_on(members::run(command, &mds()?, output)),
-        args::Command::Gateway(command) => block_on(gateway::run(command, output)),
-        args::Command::Top(wanted) => block_on(top::run(wanted, &mds()?, output)),
-        args::Command::Nbd(command) => nbd::run(command, output),
-        args::Command::Vhost(command) => vhost::run(command, output),
-        args::Command::Export(command) => export::command::run(command, output),
-        args::Command::Libvirt(command) => libvirt::run(command, output),
-        args::Command::Dev(wanted) => dev::run(&wanted, output),
+        args::Command::Mds(command) => block_on(commands::mds::run(command, &mds()?, output)),
+        args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
+        args::Command::Top(wanted) => block_on(commands::top::run(wanted, &mds()?, output)),
+        args::Command::Nbd(command) => commands::nbd::run(command, output),
+        args::Command::Vhost(command) => commands::vhost::run(command, output),
+        args::Command::Export(command) => commands::export::run(command, output),
+        args::Command::Libvirt(command) => commands::libvirt::run(command, output),
+        args::Command::Dev(wanted) => commands::dev::run(&wanted, output),
         args::Command::Version => {
             output.print(&serde_json::json!({ "version": VERSION }), |_| format!("spline {VERSION}"))
         }
         args::Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut args::Cli::command(), "spline", &mut script);
-            output::write(&script)
+            ui::output::write(&script)
         }
     }
 }
@@ -153,7 +131,7 @@ fn exported(command: &args::Command) -> Option<&str> {
         | Vhost(args::Vhost::Export(args::VhostExport { export, migrate: false, .. })) => {
             Some(&export.volume)
         }
-        Export(export::command::ExportCommand::Start(start)) if !start.migrate => Some(&start.volume),
+        Export(commands::export::ExportCommand::Start(start)) if !start.migrate => Some(&start.volume),
         _ => None,
     }
 }

@@ -14,12 +14,12 @@ pub mod snapshots;
 pub(crate) mod tasks;
 
 use crate::args::GATEWAY_ADMIN;
-use crate::args::value::ItsSnapshots;
-use crate::exit::Refused;
-use crate::gateway::admin::{Admin, GatewayStatus};
-use crate::limits::Limits;
-use crate::output::Output;
+use crate::flags::value::ItsSnapshots;
+use crate::gateway_admin::{Admin, GatewayStatus};
 use crate::service::Service;
+use crate::ui::exit::Refused;
+use crate::ui::limits::Limits;
+use crate::ui::output::Output;
 use anyhow::{anyhow, bail};
 use serde::Serialize;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};

@@ -16,11 +16,12 @@ mod save;
 mod sink;
 mod source;
 
-use crate::args::{BlockSizeArg, value};
-use crate::exit::{self, Refused};
+use crate::args::BlockSizeArg;
+use crate::flags::value;
 use crate::mds::MdsClient;
-use crate::output::Output;
-use crate::progress::ProgressFlags;
+use crate::ui::exit::{self, Refused};
+use crate::ui::output::Output;
+use crate::ui::progress::ProgressFlags;
 use spline_client::{ClientConfig, ClusterClient, MetaError};
 use spline_process::config::path;
 use spline_types::{ByteSize, Fault, VolumeName};

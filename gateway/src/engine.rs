@@ -43,13 +43,13 @@
 //! 2. `engine.rs`: add a variant to `Source`, which decides by the volume's name which engine serves it, and open and adopt volumes
 //!    in `Engines`.
 //! 3. `config.rs`: add the engine's settings, if it has any, and describe them in `docs/configuration.md`.
-//! 4. `cluster/mds/src/volume.rs`: no volume of the cluster may have such a name.
+//! 4. `cluster/mds/src/ops/volume.rs`: no volume of the cluster may have such a name.
 //! 5. `upgrade/message.rs` and `upgrade/version.rs`: only if the next process needs more than an open file (`Passed`, `Legacy`).
-//! 6. `cli/src/args/value.rs`: accept the new kind of name. `nebd/src/vhost/serial.rs` and `cli/src/nebd/files.rs` make serial numbers
+//! 6. `cli/src/flags/value.rs`: accept the new kind of name. `nebd/src/frontend/vhost/serial.rs` and `cli/src/exports/nebd/files.rs` make serial numbers
 //!    and socket names from it.
 
-use crate::buffer::BufferPool;
 use crate::config::Config;
+use buffer::BufferPool;
 use bytes::Bytes;
 use cluster::Cluster;
 use futures_util::future::BoxFuture;
@@ -64,7 +64,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
+pub(crate) mod buffer;
 pub mod cluster;
+pub(crate) mod doorbell;
 pub mod file;
 pub mod rbd;
 
@@ -172,7 +174,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Watches the size, and whether the session is lost.
     fn standing(&self) -> watch::Receiver<Standing>;
 
-    /// Watches the limits that people have set for the volume. The engine only knows them; the [throttle](crate::throttle) keeps them.
+    /// Watches the limits that people have set for the volume. The engine only knows them; the [throttle](crate::session::throttle) keeps
+    /// them.
     fn limits(&self) -> watch::Receiver<VolumeLimits> {
         watch::Sender::new(VolumeLimits::NONE).subscribe()
     }

@@ -2,19 +2,19 @@
 //!
 //! Called by `main` and `spline dev`. One process may run several gateways, which do not disturb each other.
 
-use crate::buffer::BufferPool;
 use crate::config::Config;
 use crate::engine::Engines;
-use crate::event_loops::EventLoops;
+use crate::engine::buffer::BufferPool;
 use crate::link::Links;
-use crate::listener::Listener;
+use crate::link::event_loops::EventLoops;
+use crate::link::listener::Listener;
 use crate::metrics::{self, Metrics};
-use crate::registry::{Registry, SessionLimits};
+use crate::service::watchdog;
 use crate::service::{Admin, Service, activity, serve_people, take_from_parent, waits};
+use crate::session::registry::{Registry, SessionLimits};
 use crate::upgrade::{
     Course, Expendable, HandOver, Launch, Outcome, Passing, Predecessor, Reopening, Sockets, stop_successor,
 };
-use crate::watchdog;
 use spline_process::listening;
 use spline_process::watchdog::Watchdog;
 use spline_rpc::guard::Guard;

@@ -6,9 +6,10 @@
 //! Must never know: NBD, vhost-user, what is connected to nebd; raft, how chunkservers store data.
 //!
 //! A link begins in `listener` → `link` → `registry` → `session`. A request on it goes through `link` → `throttle` → `admission` →
-//! `session` → [`engine`], and for a volume of the cluster on through `engine/cluster` → `fanout` → `split`. Its answer returns the same way.
+//! `session` → [`engine`], and for a volume of the cluster on through `engine/cluster` → `fanout` → `split`. Its answer returns the same
+//! way.
 //!
-//! Besides these, [`config`] holds the settings, `buffer` and `shared` hold the data of requests, `metrics` counts, `service` serves
+//! Besides these, [`config`] holds the settings, `buffer` and `regions` hold the data of requests, `metrics` counts, `service` serves
 //! operators, [`upgrade`] replaces the process, and `watchdog` tells systemd that the gateway makes progress.
 
 #![deny(unsafe_code)]
@@ -17,22 +18,11 @@ pub mod config;
 pub mod engine;
 pub mod upgrade;
 
-mod admission;
-mod bell;
-mod buffer;
-mod event_loops;
-mod fanout;
 mod gateway;
 mod link;
-mod listener;
 mod metrics;
-mod registry;
 mod service;
 mod session;
-mod shared;
-mod split;
-mod throttle;
-mod watchdog;
 
 pub use config::{Config, FileIo};
 pub use gateway::Gateway;

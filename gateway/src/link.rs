@@ -2,27 +2,30 @@
 //!
 //! Started by the listener. One task serves the whole link, so that a burst of requests costs one wakeup, not one for each request.
 //! `hello` negotiates with nebd. Afterwards requests travel in a ring of shared memory (`ring`, with frames over `control`), or over
-//! the socket if nebd is an earlier build without a ring (`stream`). If the volume is a file, nebd borrows it and sends no requests
-//! (`lent`).
+//! the socket if nebd is an earlier build without a ring (`compat`). If the volume is a file, nebd borrows it and sends no requests
+//! (`lent_file`).
 //!
 //! Knows: frames and how a request ends. Must not know: how a session serves. Invariants: `complete_once` (a request's id is answered
 //! once, by the link that took it), `replay_before_new` (a new link is served only when its predecessors' requests have ended),
 //! `bounded`.
 
+mod compat;
 mod control;
+pub(crate) mod event_loops;
 mod hello;
-mod lent;
+mod lent_file;
+pub(crate) mod listener;
+pub(crate) mod regions;
 pub(crate) mod ring;
-mod stream;
 #[cfg(test)]
 mod tests;
 
-use crate::buffer::BufferPool;
 use crate::engine::EngineAnswer;
-use crate::event_loops::EventLoops;
+use crate::engine::buffer::BufferPool;
 use crate::metrics::Metrics;
-use crate::registry::Registry;
+use crate::session::registry::Registry;
 use crate::session::{Access, Caller, Membership, Order, Session};
+use event_loops::EventLoops;
 use hello::Carrier;
 pub(crate) use hello::Facts;
 use spline_link::ring::GatewayRing;
@@ -76,7 +79,7 @@ enum Breach {
     Region(u32),
     /// A request refers to memory that nebd has not shared.
     #[error(transparent)]
-    NotShared(#[from] crate::shared::NotShared),
+    NotShared(#[from] crate::link::regions::NotShared),
 }
 
 /// Why a link ends.
@@ -123,9 +126,11 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
             let link = ring::RingLink::new(control, *ring, bell, greeted.facts, &session, &links);
             serve_ring(link, membership, socket, &links).await
         }
-        Carrier::Lent => lent::LentLink::new(stream).run(membership, greeted.facts, socket, &links).await,
+        Carrier::Lent => {
+            lent_file::LentLink::new(stream).run(membership, greeted.facts, socket, &links).await
+        }
         Carrier::Socket => {
-            let link = stream::Link::new(stream, Arc::clone(&session), greeted.facts.read_only, &links);
+            let link = compat::Link::new(stream, Arc::clone(&session), greeted.facts.read_only, &links);
             link.run(membership, socket, links.drain_limit).await
         }
     };

@@ -5,10 +5,11 @@
 
 pub(crate) mod activity;
 pub(crate) mod waits;
+pub(crate) mod watchdog;
 
 use crate::engine::OpenError;
-use crate::registry::Registry;
 use crate::session::Session;
+use crate::session::registry::Registry;
 use crate::upgrade::{HandOver, UpgradeError, Upgraded};
 use anyhow::Context;
 use spline_rpc::caller::{Who, unix};

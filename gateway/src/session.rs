@@ -4,13 +4,15 @@
 //! Must not know: the bytes of sockets, where the data is. Invariants: `one_writer` (a lost session serves nothing more),
 //! `replay_before_new` and `no_late_duplicate` (a new link is served only when the requests of its predecessors have ended).
 
+pub(crate) mod admission;
 mod loans;
+pub(crate) mod registry;
+pub(crate) mod throttle;
 
-use crate::admission::Admission;
 use crate::engine::{Engine, EngineAnswer, Standing, Turn, Wanted};
 use crate::link::ring::Freeze;
 use crate::metrics::VolumeMetrics;
-use crate::throttle::Throttle;
+use admission::Admission;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 pub(crate) use loans::Loans;
@@ -22,6 +24,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::SystemTime;
+use throttle::Throttle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 

@@ -2,9 +2,9 @@
 //! sessions on to it.
 //!
 //! Called by the service (in the old process) and by `main` (in the new one). The modules in the order of an upgrade: [`launch`] (which
-//! binary) → `child` (starts it) → `channel` and `message` (how the two processes talk) → `hand_over` (the old process) and `take_over`
-//! (the new one), with `links` for both. `version` lists the versions of the state that is passed on. `reopening` repairs the sessions
-//! after a failed upgrade, `course` decides what a stop in the middle of an upgrade does, and `expendable` tells the kernel which of the
+//! binary) → `child` (starts it) → `channel` and `protocol` (how the two processes talk) → `sender` (the old process) and `receiver`
+//! (the new one), with `links` for both. `version` lists the versions of the state that is passed on. `rollback` repairs the sessions
+//! after a failed upgrade, `course` decides what a stop in the middle of an upgrade does, and `oom_score` tells the kernel which of the
 //! two processes to kill if memory runs out.
 //!
 //! An upgrade has three phases:
@@ -21,27 +21,27 @@
 //! command. The new process does not touch a file before the old one's last operation on it has ended.
 
 pub mod launch;
+mod oom_score;
+mod protocol;
+mod receiver;
+mod rollback;
+mod sender;
 
 mod channel;
 mod child;
 mod course;
-mod expendable;
-mod hand_over;
 mod links;
-mod message;
-mod reopening;
-mod take_over;
 #[cfg(test)]
 mod tests;
 mod version;
 
 pub(crate) use course::{Course, Outcome, stop_successor};
-pub(crate) use expendable::Expendable;
-pub(crate) use hand_over::{HandOver, Passing, UpgradeError, Upgraded};
 pub use launch::Launch;
-pub(crate) use reopening::Reopening;
-pub use take_over::Predecessor;
-pub(crate) use take_over::Sockets;
+pub(crate) use oom_score::Expendable;
+pub use receiver::Predecessor;
+pub(crate) use receiver::Sockets;
+pub(crate) use rollback::Reopening;
+pub(crate) use sender::{HandOver, Passing, UpgradeError, Upgraded};
 
 use rustix::time::{ClockId, clock_gettime};
 

@@ -2,9 +2,9 @@
 //!
 //! Read and checked once by `main`. Everything after that uses [`Checked`], one for each export.
 
-use crate::confine::user::Account;
-use crate::device::Known;
-use crate::status_file::Kind;
+use crate::backend::status_file::Kind;
+use crate::frontend::device::Known;
+use crate::sys::user::Account;
 use anyhow::{Context, Error, bail, ensure};
 use serde::{Deserialize, Serialize};
 use spline_nbd_device::Device;
@@ -98,7 +98,7 @@ pub struct ExportConfig {
     /// Threads that serve the queues. Unset: one for each queue, but at most as many as there are cores, and at most 4.
     pub vhost_threads: Option<u16>,
     /// Serial number of the device, at most 20 printable ASCII characters. Empty: the volume's name if it fits, else a number derived
-    /// from it ([`crate::vhost::serial`]).
+    /// from it ([`crate::frontend::vhost::serial`]).
     pub serial: String,
 }
 
@@ -131,7 +131,7 @@ impl Default for ExportConfig {
 /// Most exports of one process: they share its descriptors and its memory, and end together if it dies.
 pub const EXPORTS_MAX: usize = 64;
 /// Most NBD clients that a config may allow. Each may hold its own share of memory in addition to the common one
-/// ([`crate::nbd::budget`]).
+/// ([`crate::frontend::nbd::budget`]).
 const CONNECTIONS_MAX: usize = 1024;
 /// Longest export name or description, bytes, so that every client can show it whole.
 const TEXT_BYTES_MAX: usize = 256;

@@ -5,43 +5,31 @@
 //! tokio. nebd is rarely released and an upgrade never restarts it, so it stays small: one thread for NBD, a few for a device, a handful
 //! of descriptors, under 8 MiB resident.
 //!
-//! Modules in the order in which a request meets them: first [`config`], [`doors`] and [`confine`], once. Then [`nbd`] for NBD clients,
-//! or [`vhost`] for a guest's device. Then [`inflight`], and either [`link`], which leads to the gateway, or [`lent`], which leads to the
-//! disk. Answers take the same way back. If the volume is a block device of this host, the NBD client is the kernel ([`device`]). Both
-//! protocols share [`export`], [`listener`], [`socket`], [`poller`], [`metrics`], [`memory`], [`takeover`] and [`status_file`].
-//! The [`porter`] and the [`herald`] do what a confined nebd cannot do any more.
+//! Modules in the order in which a request meets them: first [`config`], [`frontend::resources`] and [`sandbox::confine`], once. Then
+//! [`frontend::nbd`] for NBD clients, or [`frontend::vhost`] for a guest's device. Then [`backend::inflight`], and either
+//! [`backend::link`], which leads to the gateway, or [`backend::file`], which leads to the disk. Answers take the same way back. If the
+//! volume is a block device of this host, the NBD client is the kernel ([`frontend::device`]). Both protocols share [`backend::export`],
+//! [`frontend::listener`], [`sys::socket`], [`sys::poller`], [`metrics`], [`sys::allocator`], [`backend::takeover`] and
+//! [`backend::status_file`]. The [`sandbox::porter`] and the [`sandbox::notify`] do what a confined nebd cannot do any more.
 
+pub mod backend;
 pub mod config;
-pub mod confine;
-pub mod device;
-pub mod doors;
-pub mod export;
-pub mod herald;
-pub mod inflight;
-pub mod lent;
-pub mod link;
-pub mod listener;
-pub mod memory;
+pub mod frontend;
 pub mod metrics;
-pub mod nbd;
-pub mod poller;
-pub mod porter;
-pub mod socket;
-pub mod status_file;
-pub mod takeover;
-pub mod vhost;
+pub mod sandbox;
+pub mod sys;
 
 pub use config::Config;
 
+use crate::backend::export::Export;
+use crate::backend::inflight::{Inflight, Limits};
+use crate::backend::link::Link;
 use crate::config::{Checked, CheckedNbd};
-use crate::doors::{Doors, NbdDoors};
-use crate::export::Export;
-use crate::inflight::{Inflight, Limits};
-use crate::link::Link;
+use crate::frontend::nbd::budget::Budget;
+use crate::frontend::nbd::event_loop::{EventLoop, Setup};
+use crate::frontend::nbd::volume::{Volume, area_for};
+use crate::frontend::resources::{Doors, NbdDoors};
 use crate::metrics::Families;
-use crate::nbd::budget::Budget;
-use crate::nbd::event_loop::{EventLoop, Setup};
-use crate::nbd::volume::{Volume, area_for};
 use anyhow::{Context, anyhow};
 use rustix::event::EventfdFlags;
 use spline_link::{
@@ -150,7 +138,7 @@ impl Nebd {
             running.push(Self::spawn_nbd(export.clone(), nbd.clone(), doors, families)?);
         }
         if let (Some(device), Some(doors)) = (&export.vhost, doors.vhost) {
-            running.push(vhost::spawn(export, device.clone(), doors, families)?);
+            running.push(frontend::vhost::spawn(export, device.clone(), doors, families)?);
         }
         Ok(running)
     }

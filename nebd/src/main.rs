@@ -4,12 +4,14 @@ use anyhow::{Context, ensure};
 use clap::Parser;
 use prometheus_client::registry::Registry;
 use spline_nebd::config::ExportConfig;
-use spline_nebd::confine::{self, Reach};
-use spline_nebd::device::keeper;
-use spline_nebd::doors::Doors;
-use spline_nebd::herald::Herald;
+use spline_nebd::frontend::device::supervisor;
+use spline_nebd::frontend::resources::Doors;
 use spline_nebd::metrics::Families;
-use spline_nebd::porter::{self, desk::Orders, grant::Grant};
+use spline_nebd::sandbox::confine::{self, Reach};
+use spline_nebd::sandbox::notify::Herald;
+use spline_nebd::sandbox::porter;
+use spline_nebd::sandbox::porter::event_loop::Orders;
+use spline_nebd::sandbox::porter::grant::Grant;
 use spline_nebd::{Config, Nebd};
 use spline_process::config::address;
 use spline_process::flags::exit_code;
@@ -171,7 +173,7 @@ enum Event {
 }
 
 fn main() -> ExitCode {
-    spline_nebd::memory::keep();
+    spline_nebd::sys::allocator::keep();
     exit_code("spline-nebd", run(&environment::parse()))
 }
 
@@ -190,7 +192,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     if let Some((export, device)) = exports.iter().find_map(|export| Some((export, export.device()?)))
         && flags.kept.is_none()
     {
-        return keeper::keep(device, export.volume.as_str());
+        return supervisor::keep(device, export.volume.as_str());
     }
     if let Some(known) = flags.kept.as_deref().filter(|known| !known.is_empty()) {
         let known = serde_json::from_str(known).context("what the kernel knows")?;

@@ -1,7 +1,7 @@
 //! Reads the audit log.
 
 use super::MdsClient;
-use crate::audit::Filter;
+use crate::commands::audit::Filter;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::audit_client::AuditClient;

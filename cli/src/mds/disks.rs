@@ -1,6 +1,6 @@
 //! The calls of the service `Disks`.
 //!
-//! Called by [`crate::cluster::disks`]. The generated types stop here.
+//! Called by [`crate::commands::cluster::disks`]. The generated types stop here.
 
 use super::MdsClient;
 use serde::Serialize;

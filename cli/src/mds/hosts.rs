@@ -104,7 +104,7 @@ impl MdsClient {
         let request = pb::AddHostsRequest { names, roles, all };
         let reply =
             self.ensure(request, |to, request| async { HostsClient::new(to).add(request).await }).await?;
-        let servers = crate::shell::quoted(&reply.mds.join(","));
+        let servers = crate::ui::shell::quoted(&reply.mds.join(","));
         let again = |name: &str| {
             let has_joined =
                 known.iter().any(|host| host.name == name && host.generation.max(host.lowest_generation) > 0);

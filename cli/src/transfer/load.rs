@@ -11,12 +11,12 @@ use super::piece::Piece;
 use super::source::Source;
 use super::{Cluster, Format, Load, snapshot_of, unique};
 use crate::args::BlockSizeArg;
-use crate::args::value::ItsSnapshots;
-use crate::exit::{Refused, if_found};
+use crate::flags::value::ItsSnapshots;
 use crate::mds::Volume;
 use crate::mds::snapshots::Snapshot;
-use crate::output::Output;
-use crate::progress::Interrupt;
+use crate::ui::exit::{Refused, if_found};
+use crate::ui::output::Output;
+use crate::ui::progress::Interrupt;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use spline_client::SnapshotReader;
@@ -89,7 +89,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
         ));
     }
     if !exists {
-        crate::volume::warn_of_pool(&cluster.mds, name, output).await;
+        crate::commands::volume::warn_of_pool(&cluster.mds, name, output).await;
     }
     let snapshot = to.as_ref().map(ToString::to_string);
     output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)

@@ -5,7 +5,7 @@
 
 use super::archive::{disk_in_tar, disk_in_zip};
 use super::container::{COMPRESS, Container, TAR, Way};
-use crate::shell::quoted;
+use crate::ui::shell::quoted;
 use spline_types::VolumeName;
 use std::io::{Read, Write};
 use std::path::Path;

@@ -7,9 +7,9 @@ use super::image::Image;
 use super::piece::length;
 use super::sink::{Kind, Sink};
 use super::{Cluster, Format, STANDARD, Save, remedy, snapshot_of};
-use crate::output::{Output, WrongUsage};
-use crate::progress::{Interrupt, Progress, Unit};
-use crate::snapshot::{sibling, volume_of};
+use crate::commands::snapshot::{sibling, volume_of};
+use crate::ui::output::{Output, WrongUsage};
+use crate::ui::progress::{Interrupt, Progress, Unit};
 use anyhow::{Context, bail, ensure};
 use futures_util::TryStreamExt;
 use serde::Serialize;
@@ -96,7 +96,7 @@ fn check_name(wanted: &Save, kind: Kind, output: Output) -> Result<(), WrongUsag
         Kind::Stream | Kind::Device => return Ok(()),
     };
     let (format, flags) = match (&wanted.from, wanted.format) {
-        (Some(from), _) => ("rbd-diff", format!(" --from={}", crate::shell::quoted(from))),
+        (Some(from), _) => ("rbd-diff", format!(" --from={}", crate::ui::shell::quoted(from))),
         (None, Some(Format::RbdDiff)) => ("rbd-diff", " --format rbd-diff".to_owned()),
         (None, _) => ("raw", String::new()),
     };

@@ -5,8 +5,8 @@
 use super::diff::{self, Header};
 use super::piece::{Piece, ZEROS, length, steps};
 use super::{Format, STANDARD, unique};
-use crate::exit::Refused;
-use crate::output::WrongUsage;
+use crate::ui::exit::Refused;
+use crate::ui::output::WrongUsage;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;

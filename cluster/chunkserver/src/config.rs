@@ -4,9 +4,11 @@
 //! Used by `main.rs`, and by programs that run a chunkserver in their own process. Must not know: how settings
 //! are used.
 
-use crate::memory::Memory;
+pub mod memory;
+
 use crate::store::slot_io::CACHE_BYTES_MIN;
 use anyhow::{Error, ensure};
+use memory::Memory;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration, size};
 use spline_types::ByteSize;

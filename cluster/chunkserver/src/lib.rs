@@ -3,54 +3,40 @@
 //! Knows: chunks, copysets, the fence, the wire protocol, the raft adapter's traits, the metadata server's
 //! heartbeat. Must never know: guests, exports, volumes' names, openraft, how the metadata server decides.
 //!
-//! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`rights`] → [`copysets`] →
-//! [`copyset`] (early refusal, proposals, leased reads, [`mend`], [`successor`]) → [`command`] (the logged
-//! form) → `spline_raft` → [`state_machine`] → [`fence`] → [`store`]. Not on that route: [`heartbeat`], [`relay`], [`identity`],
-//! [`takeover`], [`scrub`], [`witness`], [`activity`], [`watchdog`], [`config`], [`metrics`].
+//! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`service::rights`] → [`replica::registry`] →
+//! [`replica::copyset`] (early refusal, proposals, leased reads, [`replica::repair`], [`replica::leader_transfer`]) →
+//! [`state_machine::command`] (the logged form) → `spline_raft` → [`state_machine`] → [`state_machine::fence`] → [`store`]. Not on that
+//! route: [`control::heartbeat`], [`service::relay`], [`data_dir`], [`compat`], [`replica::scrub`], [`control::recovery`],
+//! [`control::activity`], [`control::watchdog`], [`config`], [`metrics`].
 //!
 //! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts the server.
 
-pub mod activity;
-pub mod annex;
 pub mod blocking;
-pub mod command;
+pub mod compat;
 pub mod config;
-pub mod copyset;
-pub mod copysets;
-pub mod fence;
-pub mod heartbeat;
-pub mod identity;
-pub mod memory;
-pub mod mend;
+pub mod control;
+pub mod data_dir;
 pub mod metrics;
-pub mod open_files;
-pub mod relay;
-pub mod rights;
-pub mod scrub;
+pub mod replica;
 pub mod service;
 pub mod state_machine;
 pub mod store;
-pub mod strangers;
-pub mod successor;
-pub mod takeover;
-pub mod watchdog;
-pub mod witness;
 
 pub use config::Config;
 
-use annex::LargeWrites;
 use anyhow::Context;
-use copyset::{ServerState, host_of};
-use copysets::{Copysets, are_there};
+use control::heartbeat::Heartbeat;
+use control::heartbeat::address_book::Told;
+use control::heartbeat::transport::{MdsClient, MdsError, Registered};
+use data_dir::DataDir;
 use futures_util::future::BoxFuture;
-use heartbeat::Heartbeat;
-use heartbeat::book::Told;
-use heartbeat::transport::{MdsClient, MdsError, Registered};
-use identity::DataDir;
 use metrics::Metrics;
 use prometheus_client::registry::Registry;
-use scrub::Scrub;
+use replica::copyset::{ServerState, host_of};
+use replica::registry::{Copysets, are_there};
+use replica::scrub::Scrub;
 use service::Service;
+use service::rejected_peers::Strangers;
 use spline_disk::{DiskQueue, Engine, IoThread, Probe};
 use spline_raft::wal::WalError;
 use spline_raft::{LogRoom, RaftConfig, RaftError, RaftHost, WalConfig};
@@ -58,12 +44,12 @@ use spline_rpc::hosts;
 use spline_trust::Rate;
 use spline_types::{ChunkserverId, ClusterLevel, Level};
 use spline_wire::{Identity, Party};
+use state_machine::blobs::LargeWrites;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use store::slabs::{Claim, Limits};
 use store::{Disk, Slabs, SlotIo};
-use strangers::Strangers;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -99,7 +85,7 @@ impl Chunkserver {
 
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
-        let open_chunks = open_files::chunks(config.open_chunks)?;
+        let open_chunks = store::open_files::chunks(config.open_chunks)?;
         let mut data = DataDir::open(&config.data_dir)?;
         let listen = config.listen()?;
         let engine = if config.io_uring { Engine::IoUring } else { Engine::Threads };
@@ -113,7 +99,7 @@ impl Chunkserver {
         let address = listener.local_addr()?;
         let advertise = config.advertise(address)?;
         let Told { seen, level, book } =
-            heartbeat::book::load(&config.data_dir).map_err(anyhow::Error::msg)?;
+            control::heartbeat::address_book::load(&config.data_dir).map_err(anyhow::Error::msg)?;
         let level = ClusterLevel::new(level);
         leads_here(
             advertise,
@@ -127,7 +113,8 @@ impl Chunkserver {
         prepare(&config, &mut data, &host, level.get())?;
         let disk = open_disk(&config, queue, &metrics, host.log_room(), open_chunks, level.clone())?;
         host.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
-        let activity = activity::Activity::new(id, host.log_room(), Arc::clone(&disk), &metrics, registry);
+        let activity =
+            control::activity::Activity::new(id, host.log_room(), Arc::clone(&disk), &metrics, registry);
         let identity = identity_of(&data);
         let server = Arc::new(ServerState::new(host.clone(), identity.clone()));
         server.book.store(Arc::new(book));
@@ -156,7 +143,7 @@ impl Chunkserver {
             tasks: tasks.clone(),
         };
         tasks.spawn_on(Arc::new(service).run(listener), queue.runtime());
-        let watchdog = watchdog::watch(queue.runtime().clone(), metrics.stalled.clone());
+        let watchdog = control::watchdog::watch(queue.runtime().clone(), metrics.stalled.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(watchdog));
         match Probe::new(&config.data_dir) {
             Ok(probe) => drop(tasks.spawn(stop.clone().run_until_cancelled_owned(probe.run(queue.clone())))),
@@ -166,8 +153,13 @@ impl Chunkserver {
         }
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
         tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
-        let witness = witness::Witness {
-            mds: witness::transport::Mds::new(&mds.leader(), &server.identity, advertise, &config.zone),
+        let witness = control::recovery::Witness {
+            mds: control::recovery::transport::Mds::new(
+                &mds.leader(),
+                &server.identity,
+                advertise,
+                &config.zone,
+            ),
             data_dir: config.data_dir.clone(),
             copysets: Arc::clone(&copysets),
             server: Arc::clone(&server),
@@ -313,7 +305,7 @@ async fn register(
                 if told > level.get() {
                     // Saved first, as with heartbeats, so that no older build starts here afterwards. The first
                     // heartbeat brings the address book.
-                    heartbeat::book::save(&config.data_dir, mds.seen(), told, &[])?;
+                    control::heartbeat::address_book::save(&config.data_dir, mds.seen(), told, &[])?;
                     level.raise(told);
                 }
                 data.registered(id, &cluster, election_max_ms, level.get())?;
@@ -387,7 +379,7 @@ fn open_disk(
     let slabs = Slabs::open(&dir, limits, level.clone(), claim);
     let slabs = slabs.with_context(|| format!("could not open the slabs: path={}", dir.display()))?;
 
-    let cache = config.cache(store::slabs::disk_bytes(&dir)?, memory::Memory::of_this_process())?;
+    let cache = config.cache(store::slabs::disk_bytes(&dir)?, config::memory::Memory::of_this_process())?;
     let io = SlotIo::start(slabs, queue.clone(), cache);
     let io = io.with_context(|| format!("could not open the checksum log: path={}", dir.display()))?;
     Ok(Disk::new(io, metrics.checksum_errors.clone(), level))
@@ -405,10 +397,10 @@ fn prepare(config: &Config, data: &mut DataDir, host: &RaftHost, level: Level) -
         data.mark()?;
     }
     if !data.has_slabs() {
-        takeover::take_over(dir, level)?;
+        compat::take_over(dir, level)?;
         data.taken_over(level)?;
     }
-    takeover::clean_up(dir).context("could not remove files of an older version")
+    compat::clean_up(dir).context("could not remove files of an older version")
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use clap::Parser;
 use prometheus_client::registry::Registry;
-use spline_chunkserver::{Chunkserver, Config, open_files};
+use spline_chunkserver::store::open_files;
+use spline_chunkserver::{Chunkserver, Config};
 use spline_process::config::{address, path, size};
 use spline_process::flags::exit_code;
 use spline_process::{CommonFlags, environment, memory, metrics, signals};

@@ -4,14 +4,17 @@
 //! Invariants: `bounded` (connections, and requests per connection), `guest_cannot_crash_us` (a request that
 //! can not be decoded is refused, or the connection is closed).
 
-use crate::copyset::Outcome;
-use crate::copysets::Copysets;
+pub mod rejected_peers;
+pub mod relay;
+pub mod rights;
+
 use crate::metrics::Metrics;
-use crate::relay;
-use crate::rights::{Denial, ROLES, Rights};
-use crate::strangers::Strangers;
+use crate::replica::copyset::Outcome;
+use crate::replica::registry::Copysets;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use rejected_peers::Strangers;
+use rights::{Denial, ROLES, Rights};
 use spline_process::shortage::Shortage;
 use spline_trust::{Peer, Rate, Stream, Trust};
 use spline_types::{ChunkOp, CopysetId, Fault, Invalid, Unavailable};

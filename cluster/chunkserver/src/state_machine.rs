@@ -5,27 +5,24 @@
 //! changes an answer), `log_before_chunk` (a chunk changes only here, or when a damaged block is restored to what
 //! was applied before).
 
-pub mod ages;
-mod applying;
-pub mod incoming;
-pub mod map_file;
-pub mod meta;
-pub mod snapshot;
+mod apply;
+pub mod blobs;
+pub mod checkpoint;
+pub mod command;
+pub mod fence;
+pub mod transfer;
 
 use crate::blocking::{blocking, to_completion};
-use crate::command::{Command, encode_answer};
-use crate::fence::FenceTable;
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
 use crate::store::waits::Waiting;
 use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, Unsynced};
-use ages::{Ages, Changed, Newest};
 use bytes::Bytes;
+use checkpoint::map_file::MapFile;
+use checkpoint::{Meta, boot_id};
+use command::{Command, encode_answer};
+use fence::FenceTable;
 use futures_util::future::{BoxFuture, join_all};
-use incoming::{Arriving, Incoming};
-use map_file::MapFile;
-use meta::{Meta, boot_id};
-use snapshot::{Sink, Source, Staged};
 use spline_process::shortage::Shortage;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
@@ -40,6 +37,9 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
+use transfer::freshness::{Ages, Changed, Newest};
+use transfer::incoming::{Arriving, Incoming};
+use transfer::{Sink, Source, Staged};
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
@@ -62,7 +62,7 @@ impl Found {
     /// If a file can not be read or decoded.
     pub fn load(disk: &Disk, copyset: CopysetId, dir: &Path) -> io::Result<Self> {
         let (mut meta, mut map_file) = Meta::open(dir, copyset)?;
-        if !meta.boot.is_empty() && meta.boot == meta::plain_boot_id() {
+        if !meta.boot.is_empty() && meta.boot == checkpoint::plain_boot_id() {
             // An older build has made it since the machine started. See `boot_id`.
             meta.boot = boot_id();
             meta.maps.extend(map_file.maps.clone());
@@ -138,7 +138,7 @@ impl Shared {
         let fence = RwLock::new(durable.fence.clone());
         let ages = map_file.ages.iter().map(|(id, age)| (*id, [*age; _]));
         let is_same_boot =
-            !durable.boot.is_empty() && [boot_id(), meta::plain_boot_id()].contains(&durable.boot);
+            !durable.boot.is_empty() && [boot_id(), checkpoint::plain_boot_id()].contains(&durable.boot);
         let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
         Self {
             copyset,

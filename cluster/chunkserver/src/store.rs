@@ -13,6 +13,7 @@ pub mod chunk;
 pub mod chunk_store;
 pub mod history;
 pub mod map;
+pub mod open_files;
 pub mod slab;
 pub mod slabs;
 pub mod slot_io;

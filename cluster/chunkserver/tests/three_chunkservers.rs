@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use rustix::process::{Pid, Resource, Rlimit};
-use spline_chunkserver::mend::Progress;
+use spline_chunkserver::replica::repair::Progress;
 use spline_chunkserver::store::checksum::crc32c;
 use spline_chunkserver::{Chunkserver, Config};
 use spline_rpc::cluster_id::ClusterId;

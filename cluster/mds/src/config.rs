@@ -8,7 +8,7 @@ mod settings;
 pub use settings::Settings;
 pub(crate) use settings::may_be_stored;
 
-use crate::topology::demotions::QUIET_MAX;
+use crate::scheduler::topology::demotions::QUIET_MAX;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration};
 use spline_raft::Thresholds;

@@ -3,59 +3,36 @@
 //! Knows: volumes and their segments, sessions and leases of gateways, chunkservers, copysets, placement, operators.
 //! Must never know: the data plane, chunk contents, how raft or a chunkserver works, what guests do with a volume.
 //!
-//! Modules in the order in which a request meets them: [`service`] → [`volume`], [`session`], [`cluster`] (these use [`context`],
-//! [`lease`], [`topology`], [`placement`] and [`scheduler`]) → [`ledger`] → [`command`] → [`machine`] → [`state`] → [`store`]. All of them
-//! may return a [`refusal`]. [`health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process.
-//! A request is served within a [`term`] of the leader. [`members`] is this server among the other metadata servers.
-//! [`snapshot`] has the operations on snapshots and clones, [`tasks`] those on tasks, backups and schedules; a schedule has a [`rule`].
-//! [`restore`] and [`recovery`] bring lost metadata back. [`audit`] records who has done what. [`hosts`] has certificates, tokens and the policy.
+//! Modules in the order in which a request meets them: [`service`] → [`ops::volume`], [`ops::session`], [`ops::chunkservers`] (these use
+//! [`ops::context`], [`ops::session::lease`], [`scheduler::topology`], [`state::placement`] and [`scheduler`]) → [`storage::log`] →
+//! [`state::command`] → [`storage::machine`] → [`state`] → [`storage::tables`]. All of them may return a [`state::refusal`].
+//! [`ops::health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process. A request is served
+//! within a [`ops::leadership`] of the leader. [`node::members`] is this server among the other metadata servers. [`ops::snapshot`] has the
+//! operations on snapshots and clones, [`ops::tasks`] those on tasks, backups and schedules; a schedule has a [`state::schedule_rule`].
+//! [`node::restore`] and [`ops::recovery`] bring lost metadata back. [`ops::audit`] records who has done what. [`ops::hosts`] has
+//! certificates, tokens and the policy.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
 
 pub mod activity;
-pub mod allocation;
-pub mod audit;
-pub mod cluster;
-pub mod command;
 pub mod config;
-pub mod context;
-mod directory;
-pub mod dump;
-pub mod health;
-pub mod hosts;
-mod json;
-pub mod lease;
-pub mod ledger;
-mod listener;
-pub mod machine;
-pub mod members;
 pub mod metrics;
-pub mod placement;
-pub mod recovery;
-pub mod refusal;
-pub mod restore;
-pub mod rule;
+pub mod node;
+pub mod ops;
 pub mod scheduler;
 pub mod service;
-pub mod session;
-pub mod snapshot;
 pub mod state;
-pub mod store;
-pub mod tasks;
-pub mod term;
-pub mod topology;
-pub mod volume;
-pub mod waiters;
+pub mod storage;
 
 pub use config::Config;
 
 use anyhow::{Context as _, bail};
-use directory::Directory;
 use futures_util::future::BoxFuture;
-use ledger::Ledger;
-use members::Members;
 use metrics::Metrics;
+use node::data_dir::Directory;
+use node::members::Members;
+use ops::leadership::Terms;
 use prometheus_client::registry::Registry;
 use service::Service;
 use spline_process::listening;
@@ -65,7 +42,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use term::Terms;
+use storage::log::Ledger;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -114,7 +91,7 @@ impl Mds {
         let metrics = Metrics::new(registry);
         let advertised = config.advertise.unwrap_or(address);
         let Directory { host, group, ledger, identity } =
-            directory::open(&config, advertised, &metrics, registry).await?;
+            node::data_dir::open(&config, advertised, &metrics, registry).await?;
         tell_without_effect(&ledger, &config);
         let people = listening::for_people(&config.admin_socket);
         let terms = Arc::new(Terms::new(ledger, config, metrics));
@@ -125,7 +102,7 @@ impl Mds {
             identity.clone(),
             advertised,
         ));
-        let hosts = Arc::new(hosts::Hosts::new(
+        let hosts = Arc::new(ops::hosts::Hosts::new(
             Arc::clone(&terms),
             Arc::clone(&members),
             spline_trust::current(),
@@ -144,19 +121,19 @@ impl Mds {
             );
         }
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
-        let guard = listener::guard(address, group.clone(), registry);
+        let guard = service::listener::guard(address, group.clone(), registry);
         let router =
             Service::new(Arc::clone(&terms), Arc::clone(&members), Arc::clone(&hosts)).router(&id, guard);
-        let peers = listener::Peers {
+        let peers = service::listener::Peers {
             host: host.clone(),
             identity: identity.on_the_wire(),
             members: Arc::clone(&members),
         };
         let (stop, stopped) = watch::channel(false);
-        let serving = tokio::spawn(listener::serve(listener, people, router, peers, stopped));
+        let serving = tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
         let mut tasks = JoinSet::new();
-        tasks.spawn(snapshot::keep_tidy(Arc::clone(&terms)));
-        tasks.spawn(tasks::duties::keep(Arc::clone(&terms)));
+        tasks.spawn(ops::snapshot::keep_tidy(Arc::clone(&terms)));
+        tasks.spawn(ops::tasks::background::keep(Arc::clone(&terms)));
         tasks.spawn(tick(terms));
         tasks.spawn(hosts.keep());
         tasks.spawn(Arc::clone(&members).keep_greeting());

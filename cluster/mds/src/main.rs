@@ -2,7 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use prometheus_client::registry::Registry;
-use spline_mds::restore::{Source, restore_with_key};
+use spline_mds::node::restore::{Source, restore_with_key};
 use spline_mds::{Config, Mds, Retired};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
@@ -100,7 +100,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     };
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
-    spline_trust::install(spline_mds::hosts::own::trust_for(&config)?);
+    spline_trust::install(spline_mds::ops::hosts::own_certificate::trust_for(&config)?);
     if let Some(Deed::Restore { copy, key, .. }) = &flags.deed {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let source = copy.as_deref().map_or(Source::Chunkservers, Source::Path);

@@ -1,11 +1,17 @@
 //! Metrics of the metadata server, all named `spline_mds_*`.
 //!
-//! Called by [`crate::machine`] (applied commands), [`crate::service`] (requests) and [`crate::cluster`] (gauges, on each tick).
+//! Called by [`crate::storage::machine`] (applied commands), [`crate::service`] (requests) and [`crate::ops::chunkservers`] (gauges, on
+//! each tick).
 
-use crate::cluster::counts::Counts;
-use crate::command::Outcome;
-use crate::health::{Condition, Warning, Writes};
-use crate::members::seats::{Seat, Seats};
+pub mod heartbeats;
+pub mod hosts;
+pub mod snapshots;
+pub mod tasks;
+
+use crate::ops::health::{Condition, Warning, Writes};
+use crate::state::command::Outcome;
+use crate::storage::voters::{Seat, Seats};
+use heartbeats::Counts;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -75,11 +81,11 @@ pub struct Metrics {
     /// What heartbeats cost.
     pub heartbeats: Counts,
     /// Snapshots and clones.
-    pub snapshots: crate::snapshot::counts::Counts,
+    pub snapshots: crate::metrics::snapshots::Counts,
     /// Hosts and their certificates.
-    pub hosts: crate::hosts::figures::Figures,
+    pub hosts: crate::metrics::hosts::Figures,
     /// Tasks, workers and schedules.
-    pub tasks: crate::tasks::figures::Figures,
+    pub tasks: crate::metrics::tasks::Figures,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -128,9 +134,9 @@ impl Metrics {
             strangers: Counter::default(),
             unaudited: Counter::default(),
             heartbeats: Counts::new(registry),
-            snapshots: crate::snapshot::counts::Counts::new(registry),
-            tasks: crate::tasks::figures::Figures::new(registry),
-            hosts: crate::hosts::figures::Figures::new(registry),
+            snapshots: crate::metrics::snapshots::Counts::new(registry),
+            tasks: crate::metrics::tasks::Figures::new(registry),
+            hosts: crate::metrics::hosts::Figures::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),

@@ -1,7 +1,7 @@
 //! Schedulers: functions that compute operators from a view of the cluster.
 //!
-//! Called by [`crate::cluster`] on each tick. They keep no state: operators in progress are part of the view, so a new leader continues
-//! where the old one stopped. Must never know: the log, the network, clocks.
+//! Called by [`crate::ops::chunkservers`] on each tick. They keep no state: operators in progress are part of the view, so a new leader
+//! continues where the old one stopped. Must never know: the log, the network, clocks.
 //!
 //! In this order: `cancel` ends changes, `recover` replaces lost and drained replicas, `replica` corrects the number, hosts and zones of
 //! members, `create` adds copysets, `balance` evens out disks, [`leaders`] spreads leadership. They read the [`view`], and order through
@@ -9,6 +9,7 @@
 //! [`obstacle`] tells why a change has no place, [`leave`] whether chunkservers can be spared. [`memory`] adds to the view what a leader
 //! remembers of earlier rounds.
 
+pub mod allocation;
 mod balance;
 mod cancel;
 mod create;
@@ -21,10 +22,11 @@ pub mod obstacle;
 mod recover;
 mod replica;
 mod round;
+pub mod topology;
 pub mod view;
 
 use crate::config::Config;
-use crate::state::placing::Reason;
+use crate::state::replicas::Reason;
 pub use cancel::Cause;
 use rand::Rng;
 use round::Round;

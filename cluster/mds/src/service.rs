@@ -1,20 +1,20 @@
 //! The gRPC server of `mds.proto`. Each of its services converts messages to typed calls, and their results to messages.
 //!
 //! Called by tonic. One module for each service: `volumes`, `sessions`, `cluster`. This file has what they share: the router, and the
-//! counting and timing of requests. The generated types stop here. [`crate::refusal`] turns a refusal into a gRPC status.
+//! counting and timing of requests. The generated types stop here. [`crate::state::refusal`] turns a refusal into a gRPC status.
 //! Must never know: how anything is decided.
 
 mod activity;
 mod audit;
 mod backups;
+pub(crate) mod catalogues;
 mod cluster;
 mod disks;
 mod eras;
-pub(crate) mod gathering;
 mod hosts;
 pub(crate) mod keys;
+pub(crate) mod listener;
 mod members;
-pub mod peers;
 mod recovery;
 mod sessions;
 mod snapshots;
@@ -22,10 +22,10 @@ mod tasks;
 mod volumes;
 mod workers;
 
-use crate::hosts::Hosts;
-use crate::members::Members;
-use crate::refusal::{Refusal, RefusalKind};
-use crate::term::{Term, Terms};
+use crate::node::members::Members;
+use crate::ops::hosts::Hosts;
+use crate::ops::leadership::{Term, Terms};
+use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, Named, Refused};
 use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::leader;

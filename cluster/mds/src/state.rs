@@ -1,27 +1,32 @@
 //! The metadata as a deterministic state machine: [`MetaState::apply`] carries out one [`Command`].
 //!
-//! Called by [`crate::machine`] (apply), and read by the operations. Commands contain all times and choices, so that every replica and
-//! every replay has the same result (`replicas_identical`). A refused command changes nothing. Must never know: disk, network, clocks,
+//! Called by [`crate::storage::machine`] (apply), and read by the operations. Commands contain all times and choices, so that every replica
+//! and every replay has the same result (`replicas_identical`). A refused command changes nothing. Must never know: disk, network, clocks,
 //! randomness, raft.
 //!
 //! Parts: [`record`] defines the rows, `rows` converts them to and from JSON, `volumes` and `copysets` carry out commands.
 
-pub mod agenda;
 pub mod audit;
+pub mod command;
 mod copysets;
 pub mod hosts;
+pub(crate) mod json;
 pub mod members;
-pub mod placing;
+pub mod placement;
 pub mod record;
 pub mod recovery;
+pub mod refusal;
+pub mod replicas;
 pub mod rows;
+pub mod schedule_rule;
 mod segment;
 pub mod snapshots;
+pub mod task_table;
 mod volumes;
 
-use crate::command::{Answer, Command, Outcome};
-use crate::refusal::Refusal;
+use command::{Answer, Command, Outcome};
 use record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
+use refusal::Refusal;
 use rows::Key;
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,10 +50,10 @@ pub struct MetaState {
     unreclaimed: BTreeSet<(CopysetId, VolumeId)>,
     chunkservers: BTreeMap<ChunkserverId, Chunkserver>,
     copysets: BTreeMap<CopysetId, Copyset>,
-    places: placing::Places,
+    places: replicas::Places,
     register: hosts::Register,
     snapshots: snapshots::Snapshots,
-    agenda: agenda::Agenda,
+    agenda: task_table::Agenda,
     audit: audit::Log,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     changed: BTreeSet<Key>,

@@ -4,18 +4,20 @@
 //! links, leaders, retries. Invariants: `one_writer` (a lost session fails every request), and IO continues without the
 //! metadata server: only new segments, opens and resizes wait for it.
 
+pub(crate) mod fanout;
 mod fencing;
+mod handover;
 mod lease;
 mod snapshot;
-mod succession;
-mod waiting;
+pub(crate) mod split;
+mod waiter;
 
 use super::{Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted};
 use crate::config::Config;
-use crate::fanout::{self, Chunks};
-use crate::split::Span;
 use bytes::Bytes;
+use fanout::Chunks;
 use futures_util::future::BoxFuture;
+use handover::Succession;
 use lease::Leases;
 use spline_client::{
     ClientConfig, ClusterClient, MetaError, OpenOptions, OpenedSession, SpanAnswer, VolumeClient,
@@ -26,11 +28,11 @@ use spline_types::{
     BlockRequest, BlockSize, ChunkId, ChunkOp, ChunkserverId, CopysetId, Epoch, Fault, Geometry,
     SegmentIndex, VolumeId, VolumeLimits, VolumeName,
 };
+use split::Span;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
-use succession::Succession;
 use tokio::sync::{OnceCell, watch};
 use tracing::{info, warn};
 
@@ -76,7 +78,7 @@ impl Cluster {
             Turn::Alone => self.open_alone(name, options).await,
             Turn::Wait => {
                 let waiter = self.client.wait_for(name, &self.gateway, options).await.map_err(refused)?;
-                waiting::engine(waiter, resumes)
+                waiter::engine(waiter, resumes)
             }
             Turn::Take => self.take_over(name, options).await,
         }

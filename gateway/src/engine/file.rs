@@ -6,7 +6,7 @@
 //!
 //! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The engine's traits say so.
 
-mod adopt;
+mod handover;
 mod image_lock;
 mod lend;
 mod open;
@@ -17,7 +17,7 @@ mod sizes;
 mod tests;
 
 use super::{Engine, EngineAnswer, EngineTraits, OpenError, Passed, Standing};
-use crate::buffer::BufferPool;
+use crate::engine::buffer::BufferPool;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 pub(crate) use open::Files;

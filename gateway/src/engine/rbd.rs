@@ -3,15 +3,15 @@
 //! Called by sessions. Knows: connections, locks, what is stored with an image. Must not know: links. A write is durable when it is
 //! answered, because the library's cache is off, unless the image's own options turn it on.
 //!
-//! - `name`: which image a volume is. `clients`: connections to a cluster. `known`: the connections of earlier processes.
+//! - `name`: which image a volume is. `clients`: connections to a cluster. `client_file`: the connections of earlier processes.
 //! - `holder`: takes an image and gives it back; `record`: what it stores there.
 //! - `takeover`: gets an image from the source of a migration.
-//! - `volume`: serves requests. `apart`: threads for calls that may hang.
+//! - `volume`: serves requests. `blocking_calls`: threads for calls that may hang.
 
-mod apart;
+mod blocking_calls;
+mod client_file;
 mod clients;
 mod holder;
-mod known;
 mod name;
 mod record;
 mod takeover;
@@ -20,14 +20,14 @@ mod volume;
 use super::{
     Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Passed, Standing, Turn, Wanted, replaced,
 };
-use crate::buffer::BufferPool;
 use crate::config::{Ceph, Config};
-use apart::{DroppedApart, apart};
+use crate::engine::buffer::BufferPool;
+use blocking_calls::{DroppedApart, apart};
 use bytes::Bytes;
+use client_file::Known;
 use clients::{Clients, Opened, refused};
 use futures_util::future::BoxFuture;
 use holder::Holder;
-use known::Known;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -219,8 +219,8 @@ impl Rbd {
         }
     }
 
-    /// Whether a name means an image. Without Ceph in its config, a gateway serves volumes of the cluster that were named so before names with
-    /// this prefix had a meaning.
+    /// Whether a name means an image. Without Ceph in its config, a gateway serves volumes of the cluster that were named so before names
+    /// with this prefix had a meaning.
     pub(crate) fn serves(&self, name: &VolumeName, has_cluster: bool) -> bool {
         name.as_str().starts_with(PREFIX) && (!self.clusters.is_empty() || !has_cluster)
     }

@@ -4,7 +4,7 @@
 //! [`READ_BYTES`] and the descriptors of a few frames. Unsent frames are limited by [`UNSENT_MAX`].
 
 use super::Breach;
-use crate::shared::REGIONS_MAX;
+use crate::link::regions::REGIONS_MAX;
 use spline_link::memory::SharedMemory;
 use spline_link::{HEADER_BYTES, Header, Message, passing};
 use std::collections::VecDeque;

@@ -4,7 +4,7 @@
 
 use super::{Ending, Links, predecessors_ended, unexpected_end};
 use crate::engine::{OpenError, Turn, Wanted};
-use crate::registry::one_writer;
+use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
 use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTES};
 use spline_link::ring::shared::RING_FDS;

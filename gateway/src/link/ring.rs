@@ -2,14 +2,14 @@
 //!
 //! Run by [`link`](super). In each turn the link takes new requests from the ring, starts them, collects completed ones and publishes
 //! their answers. Then it waits for the bell, for a frame, or for a reason to end. Data is copied between nebd's memory and the
-//! gateway's. [`freezing`] hands the link over to another process of this gateway.
+//! gateway's. [`handover`] hands the link over to another process of this gateway.
 //!
 //! `complete_once`: a request is answered when its ticket leaves the table. `guest_cannot_crash_us`: what nebd wrote is checked by the
-//! ring and by [`shared`](crate::shared). `bounded`: each request needs a permit; without one it stays in the ring. nebd's memory is
+//! ring and by [`shared`](crate::link::regions). `bounded`: each request needs a permit; without one it stays in the ring. nebd's memory is
 //! touched only while the link, or the process that resumes it, holds the request: before the next link is served, the requests of this
 //! one must have ended.
 
-mod freezing;
+mod handover;
 mod requests;
 
 use super::control::{Control, Said};
@@ -17,16 +17,16 @@ use super::hello::Facts;
 use super::{
     Breach, Ending, Links, Parted, Signal, WindsUp, next_signal, predecessors_ended, refuse_orders, wind_up,
 };
-use crate::admission::Permit;
-use crate::bell::Bell;
-use crate::buffer::BufferPool;
+use crate::engine::buffer::BufferPool;
+use crate::engine::doorbell::Bell;
+use crate::link::regions::{Regions, SharedData};
 use crate::metrics::Metrics;
+use crate::session::admission::Permit;
+use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
-use crate::shared::{Regions, SharedData};
-use crate::throttle::Held;
-pub(crate) use freezing::{Freeze, Frozen, FrozenRegion};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+pub(crate) use handover::{Freeze, Frozen, FrozenRegion};
 use requests::{Connection, NotDone, Ongoing, Requests};
 use spline_link::Message;
 use spline_link::ring::{GatewayRing, Piece};

@@ -10,7 +10,7 @@ use super::*;
 use crate::config::Config;
 use crate::engine::{Engine, EngineTraits, OpenError, Opener, Standing, Wanted};
 use crate::gateway::Gateway;
-use crate::registry::SessionLimits;
+use crate::session::registry::SessionLimits;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_link::{

@@ -5,7 +5,7 @@
 
 use crate::metrics::Metrics;
 use crate::metrics::volumes::load::Sample;
-use crate::registry::Registry;
+use crate::session::registry::Registry;
 use spline_link::counts::{LATENCIES, LATENCY_BOUNDS};
 use spline_rpc::activity::{OFTEN, report_volumes};
 use spline_rpc::leader::Leader;

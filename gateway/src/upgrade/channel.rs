@@ -3,7 +3,7 @@
 //! Called by both sides of an upgrade. Must not know the meaning of messages. `bounded`: packets and descriptors have limits; a packet
 //! beyond them ends the conversation.
 
-use super::message::{Message, MessageError, PACKET_BYTES_MAX};
+use super::protocol::{Message, MessageError, PACKET_BYTES_MAX};
 use super::version::StateVersion;
 use rustix::io::Errno;
 use rustix::net::{

@@ -3,8 +3,8 @@
 //! Called by both sides of an upgrade. Must not know how a link is served.
 
 use super::channel::{Channel, ChannelError};
-use super::message::{LinkState, Message, PACKET_REGIONS_MAX, RegionState};
 use super::monotonic_ns;
+use super::protocol::{LinkState, Message, PACKET_REGIONS_MAX, RegionState};
 use crate::link::Facts;
 use crate::link::ring::{Frozen, FrozenRegion};
 use anyhow::{Context, ensure};

@@ -4,19 +4,19 @@
 mod reopening;
 
 use super::channel::Channel;
-use super::hand_over::{Phase, Why};
-use super::message::{Message, SessionState};
+use super::protocol::{Message, SessionState};
+use super::sender::{Phase, Why};
 use super::version::VersionRange;
 use super::{HandOver, Launch, Passing, Predecessor, Reopening};
-use crate::buffer::BufferPool;
 use crate::config::Config;
+use crate::engine::buffer::BufferPool;
 use crate::engine::{
     Engine, EngineAnswer, EngineTraits, Legacy, OpenError, Opener, Passed, Standing, Wanted,
 };
 use crate::link::Links;
-use crate::listener::Listener;
+use crate::link::listener::Listener;
 use crate::metrics::Metrics;
-use crate::registry::{Registry, SessionLimits};
+use crate::session::registry::{Registry, SessionLimits};
 use crate::session::{Access, Caller};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
@@ -430,7 +430,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
     };
     let scripted = async {
         assert!(matches!(old.hear().await, Ok(Message::Hello { versions: VersionRange::OURS, .. })));
-        let offer = super::message::Offer {
+        let offer = super::protocol::Offer {
             version: 1,
             product: "0".into(),
             id: "g".into(),
@@ -444,7 +444,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
         let links = &lab.hand_over.passing.links;
         let log = std::io::stderr();
         let fds = [links.socket.as_fd(), links.lock.as_fd(), log.as_fd()];
-        old.send(&Message::Sockets(super::message::Sockets::default()), &fds).await.expect("sends");
+        old.send(&Message::Sockets(super::protocol::Sockets::default()), &fds).await.expect("sends");
         for (number, name) in [(0, "a"), (1, "b")] {
             old.send(&state(number, name), &[]).await.expect("sends");
         }

@@ -1,8 +1,9 @@
-//! A chunkserver with 1 TiB of chunks: how long it takes to start, its memory at rest and under load, and what a checkpoint costs. Needs root.
+//! A chunkserver with 1 TiB of chunks: how long it takes to start, its memory at rest and under load, and what a checkpoint costs. Needs
+//! root.
 //!
 //! Writing so much would take hours. So the chunks are only entered into the checkpoints of a stopped chunkserver, and their slabs are
-//! sparse files. One block of each page of checksums can be read. The chunkserver is the only one of its cluster, so that nothing copies them, and it has a small file
-//! system of its own, so that it can not fill the machine's.
+//! sparse files. One block of each page of checksums can be read. The chunkserver is the only one of its cluster, so that nothing copies
+//! them, and it has a small file system of its own, so that it can not fill the machine's.
 
 mod load;
 
@@ -11,7 +12,7 @@ use crate::rest::of_line;
 use anyhow::{Context, ensure};
 use load::Sample;
 use rand::seq::SliceRandom;
-use spline_chunkserver::state_machine::meta::Meta;
+use spline_chunkserver::state_machine::checkpoint::Meta;
 use spline_chunkserver::store::checksum::{self, ZERO_BLOCK};
 use spline_chunkserver::store::map::{Map, PART_BLOCKS, PARTS, Slot};
 use spline_chunkserver::store::slab::{Kind, SLOT_BYTES, STEP, Slab};

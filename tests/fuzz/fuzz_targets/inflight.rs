@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use spline_nebd::vhost::record::{InflightRegion, QueueRecord, Recovered};
+use spline_nebd::frontend::vhost::record::{InflightRegion, QueueRecord, Recovered};
 use std::collections::HashSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;

@@ -9,11 +9,11 @@
 use libfuzzer_sys::fuzz_target;
 use rustix::event::EventfdFlags;
 use rustix::fs::MemfdFlags;
-use spline_nebd::export::Export;
-use spline_nebd::vhost::device::{Device, Shape, Turn};
-use spline_nebd::vhost::message::{HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, Request};
-use spline_nebd::vhost::order::{Order, QueueStart};
-use spline_nebd::vhost::queue::{Chain, Queue};
+use spline_nebd::backend::export::Export;
+use spline_nebd::frontend::vhost::device::{Device, Shape, Turn};
+use spline_nebd::frontend::vhost::message::{HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, Request};
+use spline_nebd::frontend::vhost::order::{Order, QueueStart};
+use spline_nebd::frontend::vhost::queue::{Chain, Queue};
 use spline_types::{BlockSize, Geometry};
 use std::cell::Cell;
 use std::collections::BTreeSet;

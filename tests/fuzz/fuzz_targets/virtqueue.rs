@@ -8,12 +8,12 @@
 
 use libfuzzer_sys::fuzz_target;
 use rustix::fs::MemfdFlags;
-use spline_nebd::export::Export;
-use spline_nebd::vhost::memory::{GuestMemory, RegionPlace, Segment};
-use spline_nebd::vhost::order::QueueStart;
-use spline_nebd::vhost::queue::{Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
-use spline_nebd::vhost::request::{self, Wish};
-use spline_nebd::vhost::status::BlkStatus;
+use spline_nebd::backend::export::Export;
+use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionPlace, Segment};
+use spline_nebd::frontend::vhost::order::QueueStart;
+use spline_nebd::frontend::vhost::queue::{Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
+use spline_nebd::frontend::vhost::request::{self, Wish};
+use spline_nebd::frontend::vhost::status::BlkStatus;
 use spline_types::{BlockOp, BlockSize, Geometry};
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;

@@ -148,7 +148,8 @@ mod tests {
 
     fn complaints(text: &str) -> Vec<String> {
         let mut tree = Tree::default();
-        for path in ["docs", "docs/a.md", "docs/b.md", "nebd", "nebd/src/nbd/budget.rs", "README.md"] {
+        for path in ["docs", "docs/a.md", "docs/b.md", "nebd", "nebd/src/frontend/nbd/budget.rs", "README.md"]
+        {
             tree.paths.insert(path.into());
         }
         tree.pages
@@ -161,7 +162,7 @@ mod tests {
     fn what_exists_is_found() {
         for text in [
             "# Here\n[a](b.md) [`b`](../docs/b.md#the-nebd-again) [c](#here) [d](b.md#same-1) ![e](../README.md)",
-            "`nebd/src/nbd/budget.rs`, `nbd/budget.rs`, `budget.rs`, `docs/`, `nebd`",
+            "`nebd/src/frontend/nbd/budget.rs`, `nbd/budget.rs`, `budget.rs`, `docs/`, `nebd`",
             "[web](https://example.org/none.md#none)",
             "`/etc/spline/none.rs`, `none/none.toml`, `none.toml`, `nebd/*.rs`, `a [b](none.md)`, `target/debug/none`",
             "```\n[a](none.md) `nebd/none.rs`\n```",

@@ -3,9 +3,9 @@
 //! Called by `load`. Must not know where pieces come from.
 
 use super::volume_size;
-use crate::exit::Refused;
 use crate::transfer::piece::{Piece, length, overlap};
 use crate::transfer::{Cluster, refusal, snapshot_of, unique};
+use crate::ui::exit::Refused;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;

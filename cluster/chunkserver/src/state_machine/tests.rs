@@ -1,7 +1,7 @@
 //! The state machine without raft: commands applied, checkpoints made, restarts, copies to another server.
 
 use super::*;
-use crate::command::{Command, decode_answer};
+use crate::state_machine::command::{Command, decode_answer};
 use crate::store::map::Start;
 use crate::store::slabs::tests::opened;
 use crate::store::slot_io::tests::{Running, wait};
@@ -33,7 +33,7 @@ impl Replica {
     }
 
     fn on(dir: &Path, running: Running) -> Self {
-        if !dir.join(meta::FILE_NAME).exists() {
+        if !dir.join(checkpoint::FILE_NAME).exists() {
             Meta::default().save(dir, COPYSET, Level::FIRST).expect("is created");
         }
         let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
@@ -205,7 +205,7 @@ async fn old_entries_that_are_applied_while_a_copy_arrives_do_not_spoil_it() {
         to = Replica::open(dirs[1].path());
     }
     assert_eq!(to.apply(7, write(chunk(1, 1), 2, 7, 1, 5), b"newer").await, Ok(()));
-    assert!(!dirs[1].path().join(incoming::FILE_NAME).exists(), "nothing is left over");
+    assert!(!dirs[1].path().join(transfer::incoming::FILE_NAME).exists(), "nothing is left over");
 }
 
 /// Makes two replicas in `dirs`. Up to entry 2 they are equal in chunk 1 of volume 1; elsewhere they differ.
@@ -539,8 +539,10 @@ async fn a_checkpoint_of_a_build_without_a_write_buffer_is_marked_before_anythin
     drop(replica);
     let load = || Meta::load(dir.path(), COPYSET).expect("loads");
     let marked = load();
-    assert_ne!(marked.boot, meta::plain_boot_id());
-    Meta { boot: meta::plain_boot_id(), ..load() }.save(dir.path(), COPYSET, Level::FIRST).expect("saves");
+    assert_ne!(marked.boot, checkpoint::plain_boot_id());
+    Meta { boot: checkpoint::plain_boot_id(), ..load() }
+        .save(dir.path(), COPYSET, Level::FIRST)
+        .expect("saves");
 
     let replica = Replica::open(dir.path());
     assert_eq!((load(), replica.shared.replay), (marked, Merge::Kept));

@@ -1,6 +1,6 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`writing`] changes content, [`reads`] reads it, [`copying`] shares slots. Must not know: which
+//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it, [`copies`] shares slots. Must not know: which
 //! copyset it belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks and checksums, syncs them, and has the
@@ -20,9 +20,9 @@
 //! *one_name_to_change*: a slot that anything else names is never changed. The part gets another slot with a copy first.
 //! Mending is no change: it writes what the checksum says. Invariants: `replicas_identical`.
 
-mod copying;
+mod copies;
 mod reads;
-mod writing;
+mod writes;
 
 use super::checksum::{self, DAMAGED};
 use super::history::{History, MapId};
@@ -37,8 +37,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use reads::{Blocks, PartHash};
-pub use writing::Damaged;
-pub(super) use writing::partial_blocks;
+pub use writes::Damaged;
+pub(super) use writes::partial_blocks;
 
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 

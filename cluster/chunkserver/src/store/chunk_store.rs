@@ -5,15 +5,15 @@
 //! A chunk that does not exist reads as zeros. A chunk without blocks and cover does not exist. If a slab is missing at the start,
 //! the parts that were in it are lost: their blocks count as damaged until they are written or filled from a peer.
 //!
-//! A chunk has a living map, and those that are kept for snapshots ([`keeping`]). A logged change begins in [`changing`], a read in
+//! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change begins in [`apply`], a read in
 //! [`views`]. [`space`] counts slots.
 
-mod changing;
-mod keeping;
+mod apply;
+mod snapshots;
 mod space;
 mod views;
 
-pub use changing::{Change, Placed};
+pub use apply::{Change, Placed};
 pub use space::Need;
 pub use views::Viewed;
 

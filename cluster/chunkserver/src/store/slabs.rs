@@ -1,7 +1,7 @@
 //! The slabs of a data directory, and which of their slots are free.
 //!
 //! Called by [`super::chunk`], which takes slots and gives them back. Must not know: chunks, copysets, the log.
-//! [`space`] decides which slots to take, [`making`] makes slabs before they are needed, [`reservation`] refuses changes
+//! [`space`] decides which slots to take, [`preallocator`] makes slabs before they are needed, [`reservation`] refuses changes
 //! for which there is no room, [`files`] opens them.
 //!
 //! *free_without_names*: a slot is free when nothing names it. Names are counted in memory. At a start everything
@@ -10,12 +10,12 @@
 //!
 //! Chunks come last. Space by which the log may still grow, and space for checkpoints, is left free. So data on a
 //! full disk can still be overwritten, discarded and deleted. If other programs fill the disk all the same, free slots are
-//! given back to the filesystem: whole slabs, or else holes in them ([`lending`]). Invariants: `bounded`.
+//! given back to the filesystem: whole slabs, or else holes in them ([`reclaim`]). Invariants: `bounded`.
 
+mod blob_slots;
 mod files;
-mod lending;
-mod logged;
-mod making;
+mod preallocator;
+mod reclaim;
 mod reservation;
 mod space;
 
@@ -25,7 +25,7 @@ use super::StoreError;
 use super::map::{Map, Slot};
 use super::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use arc_swap::ArcSwap;
-use making::SLAB_SLOTS;
+use preallocator::SLAB_SLOTS;
 use prometheus_client::metrics::counter::Counter;
 use rustix::fs::statvfs;
 use space::Space;
@@ -203,7 +203,7 @@ impl Slabs {
                         }
                         slab => slab?,
                     };
-                    if !stay_sparse && !lending::complete(&slab)? {
+                    if !stay_sparse && !reclaim::complete(&slab)? {
                         incomplete.push(first);
                     }
                     found.push(Arc::new(slab));
@@ -241,8 +241,9 @@ impl Slabs {
         });
         slabs.enter(&mut slabs.lock(), found);
         let weak = Arc::downgrade(&slabs);
-        let thread =
-            std::thread::Builder::new().name("slabs".into()).spawn(move || making::keep_spare(&weak))?;
+        let thread = std::thread::Builder::new()
+            .name("slabs".into())
+            .spawn(move || preallocator::keep_spare(&weak))?;
         *slabs.thread.lock().expect("no panic under the lock") = Some(thread);
         Ok(slabs)
     }

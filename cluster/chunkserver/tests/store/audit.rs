@@ -1,6 +1,6 @@
 //! Checks `free_without_names` from outside: collects who names which slot, without the store's own counts.
 
-use spline_chunkserver::annex::Parts;
+use spline_chunkserver::state_machine::blobs::Parts;
 use spline_chunkserver::store::map::Slot;
 use spline_chunkserver::store::{Maps, Slabs};
 use spline_raft::Bulk;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use spline_chunkserver::command::Command;
+use spline_chunkserver::state_machine::command::Command;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, FenceTag, Seq, VolumeId,

@@ -5,7 +5,7 @@ use crate::replica::COPYSET;
 use crate::server::Server;
 use crate::{alone, runtime, until};
 use bytes::Bytes;
-use spline_chunkserver::copyset::{Copyset, Outcome};
+use spline_chunkserver::replica::copyset::{Copyset, Outcome};
 use spline_chunkserver::store::chunk::Proof;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View};
@@ -93,7 +93,7 @@ fn space_comes_back_in_an_idle_copyset_and_the_snapshot_is_gone() {
         assert_eq!(changes(copyset, 1, 0).await, Err(GONE));
         assert_eq!(copyset.roll_back(volume, Era::FIRST, Epoch::new(2), Era::new(3)).await, Err(GONE));
         copyset
-            .propose(spline_chunkserver::command::Command::DeleteVolume(volume), Bytes::new())
+            .propose(spline_chunkserver::state_machine::command::Command::DeleteVolume(volume), Bytes::new())
             .await
             .expect("deletes");
         assert_eq!(read(copyset, snapshot(2), 0).await, Err(GONE));

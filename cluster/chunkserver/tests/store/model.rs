@@ -7,7 +7,7 @@ use crate::replica::{COPYSET, Replica, STALE};
 use crate::{alone, runtime, seeded, until};
 use rand::RngExt;
 use rand::rngs::StdRng;
-use spline_chunkserver::command::Command;
+use spline_chunkserver::state_machine::command::Command;
 use spline_raft::StateMachine;
 use std::path::Path;
 

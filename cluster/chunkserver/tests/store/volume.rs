@@ -8,9 +8,9 @@ use anyhow::{bail, ensure};
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use spline_chunkserver::command::{Command, encode_eras};
-use spline_chunkserver::copyset::{Outcome, viewing};
+use spline_chunkserver::replica::copyset::{Outcome, reads};
 use spline_chunkserver::state_machine::Shared;
+use spline_chunkserver::state_machine::command::{Command, encode_eras};
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Cover, Epoch, Era, Fault, Invalid, View, VolumeId,
@@ -195,7 +195,7 @@ impl Volume {
         let read = |number| {
             let mut command = self.command(number, ChunkOp::Read, window(), snapshot.unwrap_or(Era::FIRST));
             command.view.snapshot = snapshot.is_some();
-            crate::wait(viewing::answer(&shared.store, &command))
+            crate::wait(reads::answer(&shared.store, &command))
         };
         let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else { bail!("the answer has no cover") };
         let cover = take_cover(&mut cover)?;

@@ -3,8 +3,8 @@
 use super::round::Round;
 use super::view::Moving;
 use super::{CopysetView, Operator, recover};
-use crate::state::placing::Reason;
-use crate::topology::ServerState;
+use crate::scheduler::topology::ServerState;
+use crate::state::replicas::Reason;
 use spline_types::ChunkserverId;
 use std::time::Duration;
 

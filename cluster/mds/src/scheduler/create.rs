@@ -3,7 +3,7 @@
 use super::Operator;
 use super::round::Round;
 use crate::config::COPYSETS_MAX;
-use crate::placement::{Shape, Site, has_enough, plan_more_copysets};
+use crate::state::placement::{Shape, Site, has_enough, plan_more_copysets};
 use rand::Rng;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 //! Replicas lie in distinct zones. If the cluster has a host for each replica, they also lie on distinct hosts, and that comes first.
 
 use super::{ServerView, View};
-use crate::placement::has_enough;
-use crate::topology::ServerState;
+use crate::scheduler::topology::ServerState;
+use crate::state::placement::has_enough;
 use spline_types::ChunkserverId;
 
 /// What a chunkserver has in common with some others.

@@ -2,7 +2,7 @@
 
 use super::domains::Domains;
 use super::{CopysetView, Limits, ServerView, View};
-use crate::topology::ServerState;
+use crate::scheduler::topology::ServerState;
 use spline_types::{ByteSize, ChunkserverId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

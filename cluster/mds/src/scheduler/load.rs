@@ -1,7 +1,7 @@
 //! What each chunkserver holds when the changes under way have ended, and what it copies until then.
 
 use super::{CopysetView, View};
-use crate::state::placing::Reason;
+use crate::state::replicas::Reason;
 use spline_types::ChunkserverId;
 use std::collections::BTreeMap;
 

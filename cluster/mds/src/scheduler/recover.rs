@@ -4,8 +4,8 @@ use super::load::Loads;
 use super::obstacle::Rule;
 use super::round::{Ordered, Round};
 use super::{CopysetView, View};
-use crate::state::placing::Reason;
-use crate::topology::ServerState;
+use crate::scheduler::topology::ServerState;
+use crate::state::replicas::Reason;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@ use super::domains::{Domains, Shared};
 use super::load::Loads;
 use super::obstacle::Rule;
 use super::{CopysetView, Limits, Operator, View, leaders, recover};
-use crate::state::placing::Reason;
+use crate::state::replicas::Reason;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,8 @@
 
 use super::tests::{GIB, id, limits, moving, server};
 use super::*;
-use crate::placement::{Shape, Site, plan_copysets};
-use crate::topology::ServerState;
+use crate::scheduler::topology::ServerState;
+use crate::state::placement::{Shape, Site, plan_copysets};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 use super::memory::Memory;
 use super::view::Moving;
 use super::*;
-use crate::topology::ServerState::{Down, Gone, Up};
+use crate::scheduler::topology::ServerState::{Down, Gone, Up};
 use Reason::{Balance, Drain, Repair, Replicas, Zone};
 use rand::SeedableRng;
 use std::time::Instant;

@@ -1,10 +1,10 @@
 //! The input of the schedulers: replicated and soft state at one moment.
 
 use super::load::REPLICA_BYTES;
+use crate::scheduler::topology::{ServerState, Topology};
 use crate::state::MetaState;
-use crate::state::placing::Reason;
 use crate::state::record::{Chunkserver, Copyset};
-use crate::topology::{ServerState, Topology};
+use crate::state::replicas::Reason;
 use spline_types::{ChunkserverId, CopysetId, Level};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -3,8 +3,8 @@
 use super::Service;
 use super::cluster::legible;
 use crate::activity::{Reports, Watchers};
+use crate::scheduler::topology::{GatewayReport, Topology, VolumeWait};
 use crate::state::MetaState;
-use crate::topology::{GatewayReport, Topology, VolumeWait};
 use spline_rpc::activity::WAIT_MIN;
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
@@ -106,7 +106,7 @@ impl pb::activity_server::Activity for Service {
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         let (who, report) = (Who::of(&request), request.into_inner());
         let id = ChunkserverId::new(report.chunkserver_id);
-        crate::hosts::check_owner(&self.term().await?.context, &who, id)?;
+        crate::ops::hosts::check_owner(&self.term().await?.context, &who, id)?;
         self.post("activity.report_disk", |posted, now| posted.disks.put(report.chunkserver_id, report, now))
             .await
     }

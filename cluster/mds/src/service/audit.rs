@@ -6,9 +6,9 @@ mod layer;
 pub(super) use layer::Audited;
 
 use super::Service;
-use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::audit::{End, Entry};
+use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -26,11 +26,11 @@ impl pb::audit_server::Audit for Service {
         let term = self.term().await?;
         self.serve("audit.list", async {
             let level = term.context.ledger.peek(MetaState::format_level);
-            if level < crate::audit::LEVEL {
+            if level < crate::ops::audit::LEVEL {
                 return Err(Refusal::precondition(format!(
                     "until `spline cluster upgrade`, the audit log is only in the journals of the metadata servers, see \
                      `journalctl -u spline-mds -g audit`: level={level} needed={}",
-                    crate::audit::LEVEL
+                    crate::ops::audit::LEVEL
                 )));
             }
             page(&asked, &term.context.ledger.read(|state| rows(&asked, state)).await?)
@@ -88,7 +88,7 @@ fn matches(asked: &pb::ListAuditRequest, entry: &Entry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Command;
+    use crate::state::command::Command;
 
     #[test]
     fn pages_have_each_match_once() {

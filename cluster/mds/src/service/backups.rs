@@ -2,12 +2,12 @@
 
 use super::tasks::{shown, shown_if_any};
 use super::{Service, name};
-use crate::refusal::Refusal;
-use crate::state::agenda::{Address, Location};
-use crate::tasks::backups::{Ordered, Wanted};
-use crate::tasks::relay::Listed;
-use crate::tasks::restores::Restored;
-use crate::tasks::stores::Added;
+use crate::ops::tasks::backups::{Ordered, Wanted};
+use crate::ops::tasks::relay::Listed;
+use crate::ops::tasks::restores::Restored;
+use crate::ops::tasks::stores::Added;
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{Address, Location};
 use spline_rpc::mds as pb;
 use spline_types::{Era, VolumeId};
 use tonic::{Request, Response, Status};

@@ -3,15 +3,15 @@
 mod status;
 
 use super::{Service, millis};
-use crate::cluster::Reporter;
-use crate::cluster::orders::{self, Digests, MemberChange, Orders, Place};
-use crate::cluster::registration::{Caller, Registration};
-use crate::cluster::scrub::{Check, Report, Stage};
-use crate::hosts;
-use crate::ledger::Revision;
-use crate::refusal::Refusal;
+use crate::ops::chunkservers::Reporter;
+use crate::ops::chunkservers::orders::{self, Digests, MemberChange, Orders, Place};
+use crate::ops::chunkservers::registration::{Caller, Registration};
+use crate::ops::chunkservers::scrub::{Check, Report, Stage};
+use crate::ops::hosts;
+use crate::scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use crate::state::MetaState;
-use crate::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
+use crate::state::refusal::Refusal;
+use crate::storage::log::Revision;
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
@@ -176,7 +176,7 @@ impl pb::cluster_server::Cluster for Service {
         self.serve("cluster.upgrade", async {
             self.members.know_newest_level()?;
             if !asked.force {
-                crate::hosts::workers::require_newest(&term.context)?;
+                crate::ops::hosts::workers::require_newest(&term.context)?;
             }
             let (from, level) = term.cluster.raise_level(asked.force).await?;
             self.hosts.introduce_worker_role(&term.context).await;

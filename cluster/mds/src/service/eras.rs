@@ -3,9 +3,9 @@
 use super::sessions::segment;
 use super::snapshots::{id, snapshot};
 use super::{Service, millis, name};
-use crate::refusal::Refusal;
-use crate::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
+use crate::ops::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
 use crate::state::MetaState;
+use crate::state::refusal::Refusal;
 use crate::state::snapshots::{Layer, Located, Order, SnapshotId};
 use spline_rpc::mds as pb;
 use spline_types::{CopysetId, Epoch, Era, VolumeId};

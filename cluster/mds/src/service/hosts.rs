@@ -3,7 +3,7 @@
 mod messages;
 
 use super::{Service, keys};
-use crate::refusal::Refusal;
+use crate::state::refusal::Refusal;
 use messages::{parse, parse_all, texts};
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;

@@ -1,7 +1,7 @@
 //! How the keys of the authorities pass between metadata servers.
 
-use crate::hosts::Hosts;
-use crate::hosts::keyring::{self, Keys};
+use crate::ops::hosts::Hosts;
+use crate::ops::hosts::keyring::{self, Keys};
 use spline_rpc::caller::Who;
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds::{self as pb, hosts_client::HostsClient};

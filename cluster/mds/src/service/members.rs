@@ -1,10 +1,10 @@
 //! The service `Members`: metadata servers join and greet each other; operators list and remove them, and change settings.
 
-use super::peers::{card_of, message_of};
 use super::{Service, millis};
-use crate::members::status::Server;
-use crate::refusal::Refusal;
+use crate::node::members::status::Server;
+use crate::node::peers::{card_of, message_of};
 use crate::state::members::MemberId;
+use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use tonic::{Request, Response, Status};
 

@@ -1,18 +1,18 @@
 //! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a restored server is told.
 
 use super::{Service, name};
-use crate::cluster::orders::Place;
-use crate::context::Context;
-use crate::ledger::Revision;
-use crate::recovery::census::{Covered, Holdings, Inventory};
-use crate::recovery::{self, catalogue};
-use crate::refusal::Refusal;
-use crate::session::check_gateway;
+use crate::ops::chunkservers::orders::Place;
+use crate::ops::context::Context;
+use crate::ops::recovery::inventory::{Covered, Holdings, Inventory};
+use crate::ops::recovery::{self, catalogue};
+use crate::ops::session::check_gateway;
+use crate::ops::volume::check_size;
 use crate::state::MetaState;
 use crate::state::record::{Gateway, Segment};
 use crate::state::recovery::{Claim, Group, Past, Rollback, Testimony, ToldLayer};
+use crate::state::refusal::Refusal;
 use crate::state::snapshots::SnapshotId;
-use crate::volume::check_size;
+use crate::storage::log::Revision;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
@@ -68,7 +68,7 @@ impl pb::recovery_server::Recovery for Service {
         let term = self.term().await?;
         self.serve("recovery.attend", async {
             let from = place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
-            crate::hosts::check_owner(&term.context, &who, from.id)?;
+            crate::ops::hosts::check_owner(&term.context, &who, from.id)?;
             let kept = asked.catalogue.unwrap_or_default();
             let newer = catalogue::newer(
                 &term.context,
@@ -88,7 +88,7 @@ impl pb::recovery_server::Recovery for Service {
             };
             let id = holdings.from.id;
             let question = recovery::attend(&term.context, asked.census, holdings).await?;
-            crate::hosts::claim(&term.context, &who, id).await?;
+            crate::ops::hosts::claim(&term.context, &who, id).await?;
             let address = |Place { id, address, store_uuid }| pb::ChunkserverAddress {
                 id: id.get(),
                 address,

@@ -2,11 +2,11 @@
 
 use super::volumes::volume;
 use super::{Service, millis, name};
-use crate::ledger::Revision;
-use crate::refusal::Refusal;
-use crate::session::{Opened, Renewed};
+use crate::ops::leadership::Term;
+use crate::ops::session::{Opened, Renewed};
 use crate::state::record::Gateway;
-use crate::term::Term;
+use crate::state::refusal::Refusal;
+use crate::storage::log::Revision;
 use spline_rpc::leader::unreached_in;
 use spline_rpc::mds as pb;
 use spline_types::{CopysetId, Epoch, Level, SegmentIndex, VolumeId, VolumeName};

@@ -2,8 +2,8 @@
 
 use super::volumes::volume;
 use super::{Service, name};
-use crate::refusal::Refusal;
-use crate::snapshot::{Origin, SnapshotInfo};
+use crate::ops::snapshot::{Origin, SnapshotInfo};
+use crate::state::refusal::Refusal;
 use crate::state::snapshots::{SnapshotId, Stage};
 use spline_rpc::mds as pb;
 use tonic::{Request, Response, Status};

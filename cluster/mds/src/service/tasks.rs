@@ -1,11 +1,11 @@
 //! The services `Tasks` and `Schedules`. For the command line and orchestrators.
 
 use super::{Service, name};
-use crate::refusal::Refusal;
-use crate::state::agenda::{Attempt, Findings, Progress, RowId, Stage, Task};
-use crate::tasks::crew::Worker;
-use crate::tasks::schedules::ShownSchedule;
-use crate::term::Term;
+use crate::ops::leadership::Term;
+use crate::ops::tasks::schedules::ShownSchedule;
+use crate::ops::tasks::worker_registry::Worker;
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{Attempt, Findings, Progress, RowId, Stage, Task};
 use spline_rpc::mds as pb;
 use std::time::Instant;
 use tonic::{Request, Response, Status};

@@ -1,9 +1,9 @@
 //! The service `Volumes`: create, list, resize, rename and delete volumes. For the command line and orchestrators.
 
 use super::{Service, name};
-use crate::refusal::Refusal;
+use crate::ops::volume::VolumeInfo;
+use crate::state::refusal::Refusal;
 use crate::state::snapshots::Fate;
-use crate::volume::VolumeInfo;
 use spline_rpc::mds as pb;
 use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
 use tonic::{Request, Response, Status};

@@ -2,14 +2,14 @@
 
 use super::Service;
 use super::backups::{listed, store};
-use crate::context::Context;
-use crate::refusal::Refusal;
+use crate::ops::context::Context;
+use crate::ops::tasks::clipped;
+use crate::ops::tasks::relay::{Question, Reply};
+use crate::ops::tasks::work::{Orders, Report};
+use crate::ops::tasks::worker_registry::{Stalls, Worker};
 use crate::state::MetaState;
-use crate::state::agenda::{Address, Attempt, Ending, Findings, Location, Progress, RowId, Work};
-use crate::tasks::clipped;
-use crate::tasks::crew::{Stalls, Worker};
-use crate::tasks::relay::{Question, Reply};
-use crate::tasks::work::{Orders, Report};
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{Address, Attempt, Ending, Findings, Location, Progress, RowId, Work};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question as Asked;
 use spline_rpc::mds::task_order::Work as Told;

@@ -5,7 +5,7 @@
 
 use super::MetaState;
 use super::rows::Key;
-use crate::command::{Answer, Command, Outcome};
+use crate::state::command::{Answer, Command, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Carries out commands about chunkservers and copysets.
 
 use super::MetaState;
-use super::placing::{Change, Reason, forgotten};
 use super::record::{Chunkserver, Copyset, Replacing};
+use super::replicas::{Change, Reason, forgotten};
 use super::rows::Key;
-use crate::command::{Answer, LeaderReport, Members, Outcome};
-use crate::refusal::Refusal;
+use crate::state::command::{Answer, LeaderReport, Members, Outcome};
+use crate::state::refusal::Refusal;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 
 impl MetaState {
@@ -223,8 +223,8 @@ impl Copyset {
         servers
     }
 
-    /// All replicas that should exist now: the members, and those that are being added. A replica that is being removed stays a member until a
-    /// leader reports otherwise.
+    /// All replicas that should exist now: the members, and those that are being added. A replica that is being removed stays a member
+    /// until a leader reports otherwise.
     pub fn holders(&self) -> impl Iterator<Item = ReplicaId> {
         let added = self.changing.iter().flat_map(|change| change.add.iter().copied());
         let newcomers = added.chain(self.replacing.map(|replacing| replacing.add));

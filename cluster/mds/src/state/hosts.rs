@@ -10,7 +10,7 @@ pub use command::HostCommand;
 pub use restored::{Later, Restored};
 
 use super::MetaState;
-use crate::refusal::Refusal;
+use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_trust::{Certificate, Fingerprint, Generation, HostName, Network, PublicKey, Role, SecretHash};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,9 +2,9 @@
 
 use super::MetaState;
 use super::rows::Key;
-use crate::command::{Answer, Outcome};
 use crate::config::Settings;
-use crate::refusal::Refusal;
+use crate::state::command::{Answer, Outcome};
+use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -150,7 +150,7 @@ impl MetaState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Command;
+    use crate::state::command::Command;
     use spline_types::Level;
 
     #[test]

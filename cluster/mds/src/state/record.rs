@@ -1,10 +1,10 @@
 //! The rows of the state: volumes, chunkservers, copysets and deletions.
 //!
 //! Called by [`crate::state`], and read by all code that uses the state. Their JSON form is the format of the tables, see
-//! [`crate::store::FORMATS`].
+//! [`crate::storage::tables::FORMATS`].
 
 pub use super::segment::Segment;
-use crate::json::{block_size, id, ids, text};
+use crate::state::json::{block_size, id, ids, text};
 use serde::{Deserialize, Serialize};
 use spline_types::{
     BlockSize, ChunkserverId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId, VolumeLimits, VolumeName,
@@ -217,7 +217,7 @@ pub struct Copyset {
     pub replacing: Option<Replacing>,
     /// Takes the place of `replacing` from format 5 on. [`Copyset::change`] reads both.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub changing: Option<super::placing::Change>,
+    pub changing: Option<super::replicas::Change>,
     /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted when the state is loaded.
     #[serde(skip)]
     pub chunks: u64,

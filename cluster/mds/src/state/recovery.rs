@@ -8,13 +8,13 @@ mod eras;
 mod layers;
 mod step;
 
-use super::agenda::IDS_PER_MS;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::rows::Key;
+use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
-use crate::command::{Answer, Command, Outcome};
-use crate::placement::SEGMENT_COPYSETS;
-use crate::refusal::Refusal;
+use crate::state::command::{Answer, Command, Outcome};
+use crate::state::placement::SEGMENT_COPYSETS;
+use crate::state::refusal::Refusal;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,

@@ -1,11 +1,12 @@
 //! Converts the state to rows and back, for the tables and for snapshots.
 //!
-//! Called by [`crate::store`] and [`crate::dump`]. Names and chunk counts are not stored: [`MetaState::from_rows`] computes them again.
+//! Called by [`crate::storage::tables`] and [`crate::storage::dump`]. Names and chunk counts are not stored: [`MetaState::from_rows`]
+//! computes them again.
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
 use super::snapshots::SnapshotId;
-use crate::json::{id, ids};
+use crate::state::json::{id, ids};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, CopysetId, SegmentIndex, VolumeId};
@@ -33,7 +34,7 @@ pub enum Key {
     /// What copysets must do about a volume.
     Errands(#[serde(with = "id")] VolumeId),
     /// A task, a backup store, or the like.
-    Agenda(super::agenda::RowId),
+    Agenda(super::task_table::RowId),
     /// An entry of the audit log.
     Audit(u64),
 }

@@ -1,15 +1,15 @@
 //! Snapshots and clones in the state: their rows, and the indexes that spare ticks and heartbeats a look at all of them.
 //!
-//! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of [`crate::snapshot`].
+//! Called by [`crate::state`]. Must never know: readers and gateways, which are soft state of [`crate::ops::snapshot`].
 //!
-//! Parts: `record` has the rows and `command` the commands. `cuts` makes and names snapshots, `clones` keeps layers, `ends` deletes,
-//! `errands` has what copysets must do.
+//! Parts: `record` has the rows and `command` the commands. `cuts` makes and names snapshots, `clones` keeps layers, `deletion` deletes,
+//! `pending_orders` has what copysets must do.
 
 mod clones;
 mod command;
 mod cuts;
-mod ends;
-mod errands;
+mod deletion;
+mod pending_orders;
 mod record;
 
 pub use clones::Located;
@@ -19,8 +19,8 @@ pub use record::{Errand, Layer, Lineage, Order, SegmentSet, Snapshot, SnapshotId
 use super::MetaState;
 use super::record::Volume;
 use super::rows::Key;
-use crate::command::{Answer, Outcome};
-use crate::refusal::Refusal;
+use crate::state::command::{Answer, Outcome};
+use crate::state::refusal::Refusal;
 use spline_types::{CopysetId, Level, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};

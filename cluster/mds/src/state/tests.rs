@@ -2,8 +2,8 @@
 
 use super::record::Gateway;
 use super::*;
-use crate::command::{LeaderReport, Members};
-use crate::refusal::RefusalKind;
+use crate::state::command::{LeaderReport, Members};
+use crate::state::refusal::RefusalKind;
 use proptest::prelude::*;
 use spline_types::limits::{SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{BlockSize, Epoch, OnUnavailable, ReplicaId, VolumeLimits};

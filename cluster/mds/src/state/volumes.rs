@@ -4,8 +4,8 @@ use super::MetaState;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
 use super::rows::Key;
 use super::snapshots::{Lineage, NewVolume};
-use crate::command::{Answer, Outcome};
-use crate::refusal::Refusal;
+use crate::state::command::{Answer, Outcome};
+use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
     BlockSize, CopysetId, Epoch, Geometry, LimitChanges, OnUnavailable, SegmentIndex, VolumeId, VolumeLimits,

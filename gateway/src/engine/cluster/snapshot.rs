@@ -4,8 +4,8 @@
 //! has become of the name. The lease is never given back but runs out, so that a deleted snapshot outlives a restart of the gateway.
 
 use super::refused;
+use crate::engine::cluster::fanout::{STATUS_BYTES_MAX, shortened};
 use crate::engine::{Engine, EngineAnswer, EngineTraits, OpenError, Passed, Standing};
-use crate::fanout::{STATUS_BYTES_MAX, shortened};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{ClusterClient, MetaError, SnapshotReader};

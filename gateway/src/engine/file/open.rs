@@ -5,8 +5,8 @@
 use super::overlap::Overlaps;
 use super::shared::{Place, Role, Shared};
 use super::{File, FileEngine};
-use crate::buffer::BufferPool;
 use crate::config::FileIo;
+use crate::engine::buffer::BufferPool;
 use crate::engine::{EngineTraits, OpenError, Standing, Turn, Wanted, replaced};
 use rustix::fs::{
     FileType, FlockOperation, Mode, OFlags, ResolveFlags, SeekFrom, Stat, fcntl_getfl, fcntl_setfl, flock,

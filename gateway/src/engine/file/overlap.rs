@@ -8,7 +8,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::buffer::ALIGNMENT;
+use crate::engine::buffer::ALIGNMENT;
 use spline_types::ByteRange;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -5,30 +5,30 @@
 //!
 //! | | destination | source | state of the record |
 //! |---|---|---|---|
-//! | 1 | knocks, and reads past the page cache (`waiting`) | looks more often (`holding`) | held |
-//! | 2 | asks (`opening`) | | held |
+//! | 1 | knocks, and reads past the page cache (`waiter`) | looks more often (`holder`) | held |
+//! | 2 | asks (`open`) | | held |
 //! | 3 | | loses its session, which recalls the file | yielding |
 //! | 4 | | proves that nobody on its host has the file, and syncs | yielded |
 //! | 5 | locks the file, and empties its page cache | | held, in the next epoch |
 //!
 //! A gateway that is killed at any step goes on from the record. `turns` has the rules, `record` the bytes, `store` the file.
 
-mod holding;
-mod opening;
+mod holder;
+mod open;
 mod record;
 mod store;
 mod turns;
-mod waiting;
+mod waiter;
 
 use crate::config::{Config, SharedFiles};
 use crate::engine::OpenError;
-use holding::{Holding, Holdings};
+use holder::{Holding, Holdings};
 use record::Name;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use store::Store;
-use waiting::Waiting;
+use waiter::Waiting;
 
 /// Time between two looks at a record while nobody waits. Each costs a few calls to a file server.
 const LOOK_SELDOM: Duration = Duration::from_millis(500);

@@ -58,8 +58,8 @@ fn lock(watched: &Mutex<Watched>) -> MutexGuard<'_, Watched> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::buffer::BufferPool;
     use crate::config::FileIo;
+    use crate::engine::buffer::BufferPool;
     use crate::engine::file::Files;
     use crate::engine::{Engine, Wanted};
     use crate::metrics::volumes::tests::Log;

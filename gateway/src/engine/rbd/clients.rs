@@ -3,7 +3,7 @@
 //!
 //! Everything here that is not async blocks.
 
-use super::known::Known;
+use super::client_file::Known;
 use crate::config::Ceph;
 use crate::engine::OpenError;
 use prometheus_client::metrics::gauge::Gauge;

@@ -6,8 +6,8 @@
 //!
 //! Everything here blocks.
 
+use super::client_file::{Known, Whose};
 use super::clients::{Opened, refused};
-use super::known::{Known, Whose};
 use super::record::{self, Record, State};
 use crate::engine::{OpenError, Wanted};
 use prometheus_client::metrics::counter::Counter;

@@ -12,9 +12,9 @@
 //!
 //! Everything here blocks.
 
+use super::client_file::Whose;
 use super::clients::{Opened, refused};
 use super::holder::{Holder, break_lock};
-use super::known::Whose;
 use super::record::{Record, State};
 use crate::engine::OpenError;
 use spline_link::Identity;

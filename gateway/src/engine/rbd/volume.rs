@@ -3,13 +3,13 @@
 //! Used by the engine. `one_writer`: nothing is sent before the image's lock is ours. `no_late_duplicate`: a request is sent again only
 //! after Ceph refuses what is left of it, or after it has ended.
 
-use super::apart::{DroppedApart, apart};
+use super::blocking_calls::{DroppedApart, apart};
 use super::clients::{self, Clients, Connection, Opened};
 use super::holder::Holder;
 use super::record::{Record, State};
 use super::takeover::{self, Takeover};
-use crate::bell::Bell;
-use crate::buffer::BufferPool;
+use crate::engine::buffer::BufferPool;
+use crate::engine::doorbell::Bell;
 use crate::engine::{EngineAnswer, EngineTraits, OpenError, Standing};
 use bytes::Bytes;
 use spline_link::extents::EXTENTS_MAX;

@@ -2,12 +2,12 @@
 //!
 //! Used by the link's `ring`. `complete_once`: a ticket identifies one request until it is removed.
 
-use crate::admission::Permit;
-use crate::buffer::BufferPool;
 use crate::engine::EngineAnswer;
+use crate::engine::buffer::BufferPool;
 use crate::link::fitting;
+use crate::link::regions::{SharedData, vanished};
+use crate::session::admission::Permit;
 use crate::session::{Session, hung_up};
-use crate::shared::{SharedData, vanished};
 use bytes::Bytes;
 use spline_link::extents;
 use spline_link::ring::RingAnswer;

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::link::ring::{Freeze, Frozen};
+use crate::service::watchdog::progress;
 use crate::upgrade::Reopening;
-use crate::watchdog::progress;
 use futures_util::FutureExt;
 use spline_link::memory::SharedMemory;
 use spline_link::ring::{ENTRIES, NebdRing, Piece, RingAnswer, RingFds};

@@ -1,9 +1,9 @@
 //! Writes the tables of a large cluster in one transaction. Through the log, a million commands would take many minutes.
 
-use spline_mds::command::{Answer, Command, Members};
 use spline_mds::state::MetaState;
+use spline_mds::state::command::{Answer, Command, Members};
 use spline_mds::state::record::Gateway;
-use spline_mds::store::Store;
+use spline_mds::storage::tables::Store;
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex, VolumeLimits};
 use std::net::SocketAddr;
 use std::path::Path;

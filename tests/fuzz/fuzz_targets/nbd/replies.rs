@@ -1,6 +1,6 @@
 //! Reads what an NBD server says and holds it against NBD proto.md. Numbers are the specification's.
 
-use spline_nebd::nbd::transmission::Ticket;
+use spline_nebd::frontend::nbd::transmission::Ticket;
 use spline_types::BlockOp;
 
 /// A request that was just answered.

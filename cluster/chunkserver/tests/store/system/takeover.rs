@@ -3,10 +3,10 @@
 use crate::device::Device;
 use crate::server::{io_thread, open_disk};
 use crate::{PATIENCE, alone, runtime, seeded, wait};
-use spline_chunkserver::identity::DataDir;
+use spline_chunkserver::data_dir::DataDir;
 use spline_chunkserver::state_machine::Found;
 use spline_chunkserver::store::ChunkStore;
-use spline_chunkserver::{Config, takeover};
+use spline_chunkserver::{Config, compat};
 use spline_harness::tool::Tool;
 use spline_types::limits::CHUNK_PART_BYTES as PART;
 use spline_types::{ChunkId, ChunkRange, CopysetId, Level};
@@ -90,9 +90,9 @@ fn older_files(dir: &Path) -> BTreeMap<PathBuf, u64> {
 /// Does what a start does with the store, and returns all parts that have data.
 fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
     if !DataDir::open(dir).expect("opens").has_slabs() {
-        takeover::take_over(dir, Level::FIRST).expect("takes over");
+        compat::take_over(dir, Level::FIRST).expect("takes over");
     }
-    takeover::clean_up(dir).expect("cleans up");
+    compat::clean_up(dir).expect("cleans up");
     let io = io_thread();
     let (disk, _) = open_disk(dir, io.queue().clone());
     let mut parts = BTreeMap::new();

@@ -3,9 +3,9 @@
 //! Lies between the guard, which names the caller, and the service. The outcome is on record before the caller hears it.
 
 use super::actions::{self, Action};
-use crate::audit::Call;
-use crate::audit::ration::Ration;
-use crate::term::Terms;
+use crate::ops::audit::Call;
+use crate::ops::audit::rate_limit::Ration;
+use crate::ops::leadership::Terms;
 use spline_rpc::caller::Who;
 use spline_rpc::rights::{self, Role};
 use std::pin::Pin;

@@ -1,10 +1,10 @@
 //! The answer to `Status`.
 
 use super::raw;
-use crate::cluster::watch::{Left, ServerStatus, Status};
-use crate::health::survey::Health;
+use crate::ops::chunkservers::watch::{Left, ServerStatus, Status};
+use crate::ops::health::survey::Health;
+use crate::scheduler::topology::Cause;
 use crate::service::millis;
-use crate::topology::Cause;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, Level};
 

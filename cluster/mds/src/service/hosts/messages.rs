@@ -1,11 +1,11 @@
 //! The messages of the service `Hosts`.
 
-use crate::context::unix_ms;
-use crate::hosts::plan::View;
-use crate::hosts::reports::{MEMORY, Process, Report, Reports, SIGHTINGS_MAX, Shown};
-use crate::hosts::{Certified, Invited};
-use crate::refusal::Refusal;
+use crate::ops::context::unix_ms;
+use crate::ops::hosts::plan::View;
+use crate::ops::hosts::reports::{MEMORY, Process, Report, Reports, SIGHTINGS_MAX, Shown};
+use crate::ops::hosts::{Certified, Invited};
 use crate::state::hosts::HostRow;
+use crate::state::refusal::Refusal;
 use spline_rpc::caller::Who;
 use spline_rpc::mds as pb;
 use spline_trust::{Generation, HostName, PublicKey};

@@ -4,9 +4,9 @@ use super::{
     ADDRESSES_MAX, AuthorityRow, HOSTS_MAX, HostRow, Invitation, Issued, Later, Plain, Register, Roles,
     Signing,
 };
-use crate::command::{Answer, Outcome};
-use crate::refusal::Refusal;
 use crate::state::MetaState;
+use crate::state::command::{Answer, Outcome};
+use crate::state::refusal::Refusal;
 use crate::state::rows::Key;
 use serde::{Deserialize, Serialize};
 use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretHash};

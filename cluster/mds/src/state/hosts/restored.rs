@@ -4,7 +4,7 @@
 //! never adds an authority or a network, because its sender may be one of the revoked.
 
 use super::{AuthorityRow, HostRow, Plain, Register};
-use crate::refusal::Refusal;
+use crate::state::refusal::Refusal;
 use crate::state::{MetaState, RESTORE_GAP};
 use serde::{Deserialize, Serialize};
 use spline_trust::{Certificate, Generation, HostName, Policy};

@@ -4,10 +4,10 @@
 //! *lost*: it names a dead snapshot of the clone itself. So the clone's own blocks can be read, and the others give errors, not zeros.
 
 use super::{Covers, Testimony, ToldLayer, Writer};
-use crate::placement::SEGMENT_COPYSETS;
-use crate::refusal::Refusal;
 use crate::state::MetaState;
+use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::record::{Segment, Volume};
+use crate::state::refusal::Refusal;
 use crate::state::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};

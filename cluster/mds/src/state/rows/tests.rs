@@ -1,13 +1,13 @@
 //! One sample of each stored command and row. Such texts lie in logs, tables and backups, so no spelling in them may change.
 
 use super::*;
-use crate::command::Command;
-use crate::state::agenda::AgendaCommand;
+use crate::state::command::Command;
 use crate::state::hosts::HostCommand;
 use crate::state::members::MemberCommand;
-use crate::state::placing::Decision;
 use crate::state::recovery::Step;
+use crate::state::replicas::Decision;
 use crate::state::snapshots::SnapshotCommand;
+use crate::state::task_table::AgendaCommand;
 
 /// A command on each line.
 const COMMANDS: &str = include_str!("commands.jsonl");

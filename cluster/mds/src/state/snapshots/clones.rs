@@ -1,9 +1,9 @@
 //! Clones and their layers. A volume has at most one layer in its life; its content and each of its snapshots say whether they need it.
 
 use super::{Layer, Lineage, NewClone, NewVolume, SnapshotId, Source, Turns, with_any_volume};
-use crate::refusal::Refusal;
 use crate::state::MetaState;
 use crate::state::record::{Segment, Volume};
+use crate::state::refusal::Refusal;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
 use spline_types::{CopysetId, Era, SegmentIndex, VolumeId, VolumeLimits};
 use std::ops::RangeInclusive;

@@ -3,10 +3,10 @@
 mod random;
 
 use super::*;
-use crate::command::{Command, Members};
-use crate::refusal::RefusalKind as Kind;
+use crate::state::command::{Command, Members};
 use crate::state::record::Gateway;
-use crate::store::Store;
+use crate::state::refusal::RefusalKind as Kind;
+use crate::storage::tables::Store;
 use SnapshotCommand::{Abandon, BeginCut, Bury, DeleteVolume, FinishCut, Hide, Rename, RollBack};
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{BlockSize, Epoch, Era, OnUnavailable, SegmentIndex, VolumeLimits};
@@ -303,7 +303,7 @@ fn golden_commands_and_rows() {
     let store = Store::open(&dir.path().join("meta.redb")).unwrap();
     store.replace(&lab.state, None).unwrap();
     let dump = store.dump(|_| true).unwrap();
-    assert_eq!(crate::dump::read(&dump).unwrap().0, lab.state);
+    assert_eq!(crate::storage::dump::read(&dump).unwrap().0, lab.state);
     let dump = String::from_utf8_lossy(&dump);
     let row = |key: &str, json: &str| format!("{key}{}\0\0\0{json}", char::from(json.len() as u8));
     for part in [

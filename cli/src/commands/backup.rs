@@ -1,0 +1,204 @@
+//! `spline backup …`: backups of volumes. For those of the metadata see [`crate::commands::mds::backup`].
+//!
+//! Called by `main`. Must not know how a store is laid out, or its keys: a worker does all that needs the store.
+
+pub mod list;
+pub mod restore;
+pub mod store;
+
+use crate::commands::schedule;
+use crate::commands::task::{self, Waiting};
+use crate::mds::MdsClient;
+use crate::ui::confirm;
+use crate::ui::output::{Output, WrongUsage};
+use anyhow::ensure;
+use clap::builder::NonEmptyStringValueParser;
+use serde_json::json;
+use spline_types::{SnapshotName, VolumeName};
+
+/// Commands on backups of volumes.
+#[derive(clap::Subcommand, Debug)]
+pub enum VolumeBackupCommand {
+    /// Back up a volume, also while its guest writes, or a snapshot. Only what has changed since the last backup is read and sent
+    #[command(
+        after_help = "Examples:\n  spline backup create vm1 --to offsite\n  spline backup create vm1@monday --no-wait"
+    )]
+    Create(Create),
+    /// List the backups in the stores, also those of other clusters, the oldest first
+    #[command(alias = "list", after_help = "Examples:\n  spline backup ls vm1\n  spline backup ls --latest")]
+    Ls(list::Wanted),
+    /// Make a new volume from a backup. It can be used at once, while a worker copies its data
+    #[command(after_help = "Example:\n  spline backup restore 5f3a9c01d2e4b678 vm1-again --wait")]
+    Restore(restore::Wanted),
+    /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its space
+    #[command(after_help = "Example:\n  spline backup rm 5f3a9c01d2e4b678 --yes")]
+    Rm(Removal),
+    /// Read backups and compare their hashes. Fails if any is damaged
+    #[command(
+        after_help = "Examples:\n  spline backup verify 5f3a9c01d2e4b678\n  spline backup verify --store offsite --part 5%"
+    )]
+    Verify(Verify),
+    /// Free the space of deleted backups now. That also happens once a day
+    #[command(after_help = "Example:\n  spline backup sweep offsite")]
+    Sweep(Sweep),
+    /// Remove a pin that a lost cluster has left behind. If a volume still reads the backup, a sweep may then take its data
+    #[command(after_help = "Example:\n  spline backup unpin 5f3a9c01d2e4b678 PIN --yes")]
+    Unpin {
+        /// The backup.
+        #[command(flatten)]
+        of: Removal,
+        /// The pin, as `backup ls` shows it
+        // An empty one would mean the backup itself.
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        pin: String,
+    },
+    /// Back a volume up regularly, and delete the old ones of these backups; or show such schedules
+    #[command(
+        after_help = "Examples:\n  spline backup schedule vm1 every day at 02:00 keep 7 daily 4 weekly\n  spline backup schedule vm1 off\n  spline backup schedule"
+    )]
+    Schedule {
+        /// The schedule.
+        #[command(flatten)]
+        wanted: schedule::Wanted,
+        /// The store, if there are several
+        #[arg(long, alias = "store", value_name = "STORE")]
+        to: Option<String>,
+    },
+    /// Add, list and remove the places where backups lie
+    #[command(subcommand, after_help = "Example:\n  spline backup store add local /var/lib/spline/backups")]
+    Store(store::StoreCommand),
+}
+
+/// What to back up.
+#[derive(clap::Args, Debug)]
+pub struct Create {
+    /// The volume, or VOLUME@SNAPSHOT
+    source: VolumeName,
+    /// The store, if there are several
+    #[arg(long, alias = "store", value_name = "STORE")]
+    to: Option<String>,
+    /// Name the backup. The command can then be repeated without making a second one (default: the snapshot's name)
+    #[arg(long)]
+    name: Option<SnapshotName>,
+    /// Send all data, and share none with earlier backups
+    #[arg(long)]
+    full: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+/// One backup.
+#[derive(clap::Args, Debug)]
+struct Which {
+    /// The backup, as `backup ls` shows it
+    #[arg(value_parser = backup_id)]
+    id: String,
+    /// Look only in this store
+    #[arg(long)]
+    store: Option<String>,
+}
+
+/// What to remove.
+#[derive(clap::Args, Debug)]
+pub struct Removal {
+    #[command(flatten)]
+    backup: Which,
+    /// Do not ask for confirmation. Scripts need this
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// What to verify.
+#[derive(clap::Args, Debug)]
+pub struct Verify {
+    /// Only this backup
+    #[arg(value_parser = backup_id)]
+    id: Option<String>,
+    /// The store, if there are several
+    #[arg(long)]
+    store: Option<String>,
+    /// Read only this part of the data, chosen at random
+    #[arg(long, default_value = "100%", value_parser = percent)]
+    part: u32,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+/// What to sweep.
+#[derive(clap::Args, Debug)]
+pub struct Sweep {
+    /// The store, if there are several
+    store: Option<String>,
+    /// Also sweep what other clusters have written, such as one that is lost
+    #[arg(long)]
+    all_clusters: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+fn backup_id(text: &str) -> Result<String, &'static str> {
+    let fits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    fits.then(|| text.to_ascii_lowercase()).ok_or("a backup's id has 16 hex digits, see `spline backup ls`")
+}
+
+fn percent(text: &str) -> Result<u32, &'static str> {
+    let number = text.strip_suffix('%').unwrap_or(text).parse().ok();
+    number.filter(|number| (1..=100).contains(number)).ok_or("write a whole number from 1% to 100%")
+}
+
+/// Carries out one command on backups.
+///
+/// # Errors
+/// What the metadata server or the store says, or what has become of the task.
+pub async fn run(command: VolumeBackupCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let client = &MdsClient::connect_at_home(mds, output).await?;
+    match command {
+        VolumeBackupCommand::Create(wanted) => create(client, wanted, output).await,
+        VolumeBackupCommand::Ls(wanted) => list::run(client, wanted, output).await,
+        VolumeBackupCommand::Restore(wanted) => restore::run(client, wanted, output).await,
+        VolumeBackupCommand::Rm(wanted) => remove(client, wanted, None, output).await,
+        VolumeBackupCommand::Unpin { of, pin } => remove(client, of, Some(pin), output).await,
+        VolumeBackupCommand::Verify(Verify { id, store, part, waiting }) => {
+            waiting.conclude(client, client.verify_backups(store, id, part).await?, json!({}), output).await
+        }
+        VolumeBackupCommand::Sweep(Sweep { store, all_clusters, waiting }) => {
+            waiting.conclude(client, client.sweep_store(store, all_clusters).await?, json!({}), output).await
+        }
+        VolumeBackupCommand::Schedule { wanted, to } => {
+            schedule::run(client, wanted, Some(to.unwrap_or_default()), output).await
+        }
+        VolumeBackupCommand::Store(command) => store::run(client, command, output).await,
+    }
+}
+
+async fn create(client: &MdsClient, wanted: Create, output: Output) -> anyhow::Result<()> {
+    let Create { source, to, name, full, waiting } = wanted;
+    let begun = client.create_backup(&source, to, name.map(|name| name.to_string()), full).await?;
+    let own = json!({ "id": begun.id, "store": begun.store, "existed": begun.existed });
+    match begun.task {
+        Some(task) => waiting.conclude(client, task, own, output).await,
+        None => task::was_done(own, format!("backup {} of {source} exists", begun.id), output),
+    }
+}
+
+async fn remove(
+    client: &MdsClient,
+    wanted: Removal,
+    pin: Option<String>,
+    output: Output,
+) -> anyhow::Result<()> {
+    let Removal { backup: Which { id, store }, yes } = wanted;
+    let what = pin.as_ref().map(|pin| format!("pin {pin} of ")).unwrap_or_default() + "backup " + &id;
+    if !yes {
+        ensure!(
+            confirm::can_ask(),
+            WrongUsage(format!(
+                "can not ask for confirmation without a terminal, add --yes to delete {what}"
+            ))
+        );
+        ensure!(confirm::confirmed(&format!("delete {what}?"))?, "not confirmed, nothing has changed");
+    }
+    let existed = client.delete_backup(&id, store, pin).await?;
+    let text = if existed { format!("deleted {what}") } else { format!("{what} does not exist") };
+    output.print(&json!({ "id": id, "existed": existed }), |_| text)
+}

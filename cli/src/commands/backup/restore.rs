@@ -1,0 +1,155 @@
+//! `spline backup restore`
+
+use super::backup_id;
+use super::list::is_sound;
+use crate::commands::task::{self, Waiting};
+use crate::flags::value;
+use crate::mds::{MdsClient, backups::VolumeBackup};
+use crate::ui::output::{Output, WrongUsage, ago, unix_ms};
+use crate::ui::progress::ProgressFlags;
+use crate::ui::shell::quoted;
+use anyhow::{Context, bail};
+use spline_types::{ByteSize, VolumeName};
+
+/// What to restore.
+#[derive(clap::Args, Debug)]
+pub struct Wanted {
+    /// The backup, as `backup ls` shows it
+    #[arg(value_name = "ID", value_parser = source)]
+    source: Source,
+    /// Look only in this store
+    #[arg(long)]
+    store: Option<String>,
+    /// The name of the new volume
+    #[arg(value_parser = value::new_volume)]
+    volume: VolumeName,
+    /// Make the volume larger than the backup
+    #[arg(long, value_parser = crate::flags::size::total)]
+    size: Option<ByteSize>,
+    /// Copy nothing. The volume needs a worker and the store until `spline flatten`
+    #[arg(long)]
+    lazy: bool,
+    /// Return only when all data is in the cluster. Ctrl-C ends only the wait
+    #[arg(long, conflicts_with_all = ["lazy", "no_wait"])]
+    wait: bool,
+    /// Return as soon as the volume can be used, which is the default
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    progress: ProgressFlags,
+}
+
+/// What was given as the backup.
+#[derive(Clone, Debug)]
+enum Source {
+    Id(String),
+    /// `VOLUME` or `VOLUME@NAME`. Several backups may fit, so it only leads to advice.
+    Name(VolumeName),
+}
+
+fn source(text: &str) -> Result<Source, &'static str> {
+    backup_id(text).map(Source::Id).or_else(|why| text.parse().map(Source::Name).map_err(|_| why))
+}
+
+pub(super) async fn run(client: &MdsClient, wanted: Wanted, output: Output) -> anyhow::Result<()> {
+    let id = match &wanted.source {
+        Source::Id(id) => id,
+        Source::Name(name) => {
+            let volume = name.as_str().split('@').next().and_then(|volume| volume.parse().ok());
+            let listed = client.backups(wanted.store.clone(), volume).await;
+            let (backups, failures) = listed
+                .with_context(|| format!("{name} is not the id of a backup, and none can be listed"))?;
+            failures.iter().for_each(|failure| output.warn(failure));
+            bail!(WrongUsage(advice(&wanted, name, &backups, unix_ms())));
+        }
+    };
+
+    let Wanted { store, volume: name, size, lazy, wait, progress, .. } = &wanted;
+    let mut restored = client.restore_backup(id, store.clone(), name, *lazy, *size).await?;
+    if restored.archived {
+        output.warn(&format!(
+            "backup {id} needs archived objects; {name} can not be read in full until the store has made them readable again"
+        ));
+    }
+    if restored.unpinned {
+        output.warn(&format!(
+            "the store is read-only or full, and took no pin: let no other cluster delete backup {id} until {name} is flattened"
+        ));
+    }
+    if let Some(task) = restored.task {
+        let waiting = Waiting { no_wait: !wait, progress: *progress };
+        task::judge(&waiting.follow(client, client.task(task).await?, output).await?)?;
+        restored.volume = client.get(name).await?;
+    }
+
+    let state = if restored.existed { "exists already" } else { "can be used" };
+    output.print(&restored, |restored| match restored.task {
+        _ if restored.volume.layers == 0 && restored.existed => {
+            format!("{name} exists already, and was not touched; it was made from backup {id}")
+        }
+        _ if restored.volume.layers == 0 => format!("restored {name} from backup {id}"),
+        Some(task) => format!("{name} {state}; task {task} copies its data from backup {id}"),
+        None => format!("{name} {state}; it reads from backup {id} until `spline flatten {name}`"),
+    })
+}
+
+/// Names the command that restores the newest sound one of a volume's `backups`, which are sorted by age.
+fn advice(wanted: &Wanted, source: &VolumeName, backups: &[VolumeBackup], now_ms: u64) -> String {
+    let name = source.as_str().split_once('@').map(|(_, name)| name);
+    let fits = |it: &&VolumeBackup| !it.deleted && is_sound(it) && name.is_none_or(|name| name == it.name);
+    let Some(newest) = backups.iter().rfind(fits) else {
+        return format!(
+            "{source} is not the id of a backup, which has 16 hex digits, and has no sound backup; see `spline backup ls`"
+        );
+    };
+
+    let flags = [
+        wanted.store.as_ref().map(|store| format!(" --store {}", quoted(store))),
+        wanted.size.map(|size| format!(" --size {}", size.0)),
+        wanted.lazy.then(|| " --lazy".to_owned()),
+        wanted.wait.then(|| " --wait".to_owned()),
+    ];
+    format!(
+        "a restore takes the id of a backup, which `spline backup ls` shows. The newest sound one of {source} was made {} by cluster {:.8}; \
+         to restore it, run: spline backup restore {} {}{}",
+        ago(now_ms.saturating_sub(newest.created_unix_ms)),
+        newest.cluster,
+        newest.id,
+        quoted(wanted.volume.as_str()),
+        String::from_iter(flags.into_iter().flatten())
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        wanted: Wanted,
+    }
+
+    #[test]
+    fn a_volume_in_place_of_an_id_leads_to_the_command_for_its_newest_sound_backup() {
+        let of =
+            |id: &str, name: &str| VolumeBackup { id: id.into(), name: name.into(), ..Default::default() };
+        let damaged = VolumeBackup { damaged_objects: 1, ..of("3", "") };
+        let backups =
+            [of("1", "monday"), of("2", ""), damaged, VolumeBackup { deleted: true, ..of("4", "") }];
+        for (line, end) in [
+            ("db new", "run: spline backup restore 2 new"),
+            (
+                "db@monday new --store s --size 1M --wait",
+                "run: spline backup restore 1 new --store s --size 1048576 --wait",
+            ),
+            ("db@friday new", "has no sound backup; see `spline backup ls`"),
+        ] {
+            let wanted = Line::parse_from(["restore"].into_iter().chain(line.split(' '))).wanted;
+            let Source::Name(name) = &wanted.source else { panic!("{line}") };
+            let said = advice(&wanted, name, &backups, 0);
+            assert!(said.ends_with(end), "{said}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! `spline clone` and `spline children`.
+//!
+//! Called by `main`. Must not know generated types, or how a clone reads through its layers.
+
+use crate::flags::size::NewSize;
+use crate::flags::value;
+use crate::mds::MdsClient;
+use crate::ui::exit::{self, Refused};
+use crate::ui::output::{Output, WrongUsage};
+use spline_types::{ByteSize, VolumeName};
+
+/// Commands on clones.
+#[derive(clap::Subcommand, Debug)]
+pub enum CloneCommand {
+    /// Create a volume with the content of a snapshot or of another volume. It is usable at once, and takes space only for what is
+    /// written to it
+    #[command(after_help = format!("Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}", exit::HELP))]
+    Clone {
+        /// VOLUME@SNAPSHOT, or a volume as it is now
+        source: VolumeName,
+        /// The new volume's name
+        #[arg(value_parser = value::new_volume)]
+        name: VolumeName,
+        /// The new volume's size; must not be smaller than the source. With +, what to add (default: that of the source)
+        #[arg(long, allow_hyphen_values = true)]
+        size: Option<NewSize>,
+        /// Changes nothing: it is ready when the command returns
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// List the clones that need a snapshot, or any snapshot of a volume
+    #[command(after_help = "Example:\n  spline children debian@golden")]
+    Children {
+        /// VOLUME@SNAPSHOT, or a volume
+        name: VolumeName,
+    },
+}
+
+/// Carries out one command on clones.
+///
+/// # Errors
+/// What the metadata server says, or that it does not answer.
+pub async fn run(command: CloneCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let client = MdsClient::connect_at_home(mds, output).await?;
+    match command {
+        CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => {
+            Err(WrongUsage("a clone can not be smaller than its source, leave --size out: size=0".into())
+                .into())
+        }
+        CloneCommand::Clone { source, name, size, .. } => {
+            let size = match size {
+                Some(size) => Some(size.total(size_of(&client, &source)).await?),
+                None => None,
+            };
+            let cloned = client.create_clone(&source, &name, size).await?;
+            crate::commands::volume::warn_of_pool(&client, &name, output).await;
+            output.print(&cloned, |cloned| {
+                let since = if cloned.existed { ", exists already" } else { "" };
+                format!("{name}  {}  clone of {source}{since}", ByteSize(cloned.volume.size_bytes))
+            })
+        }
+        CloneCommand::Children { name } => {
+            output.print(&client.children(&name).await?, |names| names.join("\n"))
+        }
+    }
+}
+
+/// The size of a volume or a snapshot, bytes.
+async fn size_of(client: &MdsClient, source: &VolumeName) -> anyhow::Result<u64> {
+    let Some((volume, name)) = source.snapshot() else { return Ok(client.get(source).await?.size_bytes) };
+    let found = client.snapshots(Some(&volume), false).await?.into_iter().find(|it| it.name == name.as_str());
+    let missing =
+        || Refused::NotFound(format!("no such snapshot, see `spline snapshot ls {volume}`: name={source}"));
+    Ok(found.ok_or_else(missing)?.size_bytes)
+}

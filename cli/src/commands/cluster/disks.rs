@@ -1,0 +1,248 @@
+//! `spline cluster drain`, `keep`, `rm`, `maintain` and `balance`.
+//!
+//! Called by [`super::run`]. The cluster does the work; these commands ask for it and watch. Must not know generated types.
+
+use crate::flags::value;
+use crate::mds::MdsClient;
+use crate::mds::disks::{Disk, Disks, Wish};
+use crate::ui::output::{Output, table};
+use crate::ui::shell::quoted;
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use spline_types::ByteSize;
+use std::time::{Duration, Instant};
+
+/// Time between two looks. The schedulers do not run more often.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// Least time between two lines of progress.
+const TELL_EVERY: Duration = Duration::from_secs(5);
+/// How long a command waits until a new metadata leader knows the chunkservers: several times the usual `down_after`.
+const KNOWN_LIMIT_S: u32 = 30;
+
+/// The chunkservers that a command is about.
+#[derive(Args, Debug)]
+pub struct Which {
+    /// A chunkserver's id, a host's name or IP address, or zone=NAME, as `cluster status` shows them
+    what: String,
+}
+
+/// Commands on disks.
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Move all replicas off chunkservers, while guests go on. Run it again to see what is left
+    #[command(
+        after_help = "Examples:\n  spline cluster drain 4\n  spline cluster drain host4 --wait 2h\n  spline cluster drain zone=z2"
+    )]
+    Drain {
+        /// The chunkservers.
+        #[command(flatten)]
+        which: Which,
+        /// Show progress until they are empty, at most for this time; then fail, while the drain goes on
+        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        wait: Option<u32>,
+    },
+    /// End the drain or the maintenance of chunkservers
+    #[command(after_help = "Example:\n  spline cluster keep zone=z2")]
+    Keep(Which),
+    /// Remove chunkservers that are drained, or whose disks are lost
+    #[command(after_help = "Examples:\n  spline cluster rm 4\n  spline cluster rm 2 --lost")]
+    Rm {
+        /// The chunkservers.
+        #[command(flatten)]
+        which: Which,
+        /// Their data is lost: rebuild it on other chunkservers at once, and let a new disk use the address. If an old disk comes back,
+        /// its replicas that have not been rebuilt yet are used again
+        #[arg(long)]
+        lost: bool,
+    },
+    /// Prepare chunkservers for a restart. Succeeds when they lead nothing and every copyset has a majority without them
+    #[command(after_help = "Example:\n  spline cluster maintain host4 --for 30m && ssh host4 reboot")]
+    Maintain {
+        /// The chunkservers.
+        #[command(flatten)]
+        which: Which,
+        /// For this time their replicas are not rebuilt elsewhere, at most 24h
+        #[arg(long = "for", value_name = "DURATION", default_value = "30m", value_parser = value::seconds)]
+        seconds: u32,
+        /// Fail if they can not be stopped after this time
+        #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = value::seconds)]
+        wait: u32,
+    },
+    /// Spread the leaders of copysets evenly, now. The cluster also does that by itself, slowly and roughly
+    #[command(after_help = "Example:\n  spline cluster balance --leaders")]
+    Balance {
+        /// Move leaders. Data is balanced without a command
+        #[arg(long, required = true)]
+        leaders: bool,
+        /// Fail if they are not even after this time
+        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = value::seconds)]
+        wait: u32,
+    },
+}
+
+/// Carries out one command.
+///
+/// # Errors
+/// The metadata server's refusal, that it does not answer, or what is left when the wait ends.
+pub async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
+    // This form has its own call and its own JSON, which all builds know.
+    if let Command::Rm { which, lost: true } = &command
+        && let Ok(id) = which.what.parse()
+    {
+        return super::lose(id, mds, output).await;
+    }
+    let client = MdsClient::connect_at_home(mds, output).await?;
+    let (disks, verdict) = match command {
+        Command::Drain { which, wait } => {
+            let mut disks = mark_when_known(&client, Wish::Drain, &which.what).await?;
+            if let Some(seconds) = wait {
+                disks = drained(&client, &which.what, seconds, output).await?;
+            }
+            let verdict = match left(&disks) {
+                None => format!("drained; to remove for good: spline cluster rm {}", quoted(&which.what)),
+                Some(left) => format!("draining: {left}"),
+            };
+            (disks, verdict)
+        }
+        Command::Keep(which) => (client.mark_disks(Wish::Keep, &which.what).await?, "in normal use".into()),
+        Command::Rm { which, lost: true } => (
+            mark_when_known(&client, Wish::Lose, &which.what).await?,
+            "given up; the replicas are rebuilt elsewhere".into(),
+        ),
+        Command::Rm { which, lost: false } => {
+            let mut disks = mark_when_known(&client, Wish::Forget, &which.what).await?;
+            disks.chunkservers.iter_mut().for_each(|disk| {
+                (disk.state, disk.draining, disk.maintenance_left_ms) = ("removed".into(), false, 0)
+            });
+            (disks, "removed for good; stop and disable what still runs".into())
+        }
+        Command::Maintain { which: Which { what }, seconds, wait } => (
+            maintain(&client, &what, seconds, wait).await?,
+            format!("safe to stop; afterwards: spline cluster keep {}", quoted(&what)),
+        ),
+        Command::Balance { leaders: _, wait } => {
+            // A refusal of the first call is final.
+            client.balance_leaders().await?;
+            until(wait, async || {
+                client.balance_leaders().await?.then_some(()).context("leaders are not even yet")
+            })
+            .await?;
+            (client.disks(None, None).await?, "leaders are even".into())
+        }
+    };
+    output.print(&disks, |disks| human(disks, &verdict))
+}
+
+/// Repeats `look` until it succeeds. That also outlasts a change of the metadata leader.
+async fn until<T>(seconds: u32, mut look: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let start = Instant::now();
+    loop {
+        match look().await {
+            Ok(found) => return Ok(found),
+            Err(error) if start.elapsed().as_secs() >= seconds.into() => {
+                bail!("{error:#}: waited={seconds}s")
+            }
+            Err(_) => tokio::time::sleep(ASK_EVERY).await,
+        }
+    }
+}
+
+async fn mark_when_known(client: &MdsClient, wish: Wish, what: &str) -> anyhow::Result<Disks> {
+    let is_known = |disks: Disks| disks.is_complete && !(disks.in_doubt && matches!(wish, Wish::Forget));
+    if !is_known(client.disks(Some(what), None).await?) {
+        let unknown =
+            "not all chunkservers and leaders of copysets have reported yet, see spline cluster status";
+        until(KNOWN_LIMIT_S, async || {
+            is_known(client.disks(Some(what), None).await?).then_some(()).context(unknown)
+        })
+        .await?;
+    }
+    client.mark_disks(wish, what).await
+}
+
+async fn drained(client: &MdsClient, what: &str, seconds: u32, output: Output) -> anyhow::Result<Disks> {
+    let mut told: Option<(Instant, String)> = None;
+    let ended = until(seconds, async || {
+        let disks = client.disks(Some(what), None).await?;
+        let goes_on = disks.chunkservers.iter().all(|disk| disk.draining);
+        let Some(left) = left(&disks).filter(|_| goes_on) else { return Ok(disks) };
+        let line = [vec![left], disks.obstacles].concat().join("; ");
+        if !output.json && told.as_ref().is_none_or(|(at, last)| at.elapsed() >= TELL_EVERY && *last != line)
+        {
+            eprintln!("{line}");
+            told = Some((Instant::now(), line.clone()));
+        }
+        bail!("not drained yet, the drain goes on: {line}")
+    });
+    let disks = ended.await?;
+    match left(&disks) {
+        None => Ok(disks),
+        Some(left) => bail!(
+            "the drain was ended, or another chunkserver has joined there; run the command again to go on: {left}"
+        ),
+    }
+}
+
+async fn maintain(client: &MdsClient, what: &str, seconds: u32, wait: u32) -> anyhow::Result<Disks> {
+    client.mark_disks(Wish::Maintain(seconds), what).await?;
+    let marked = Instant::now();
+    let lasts = |disks: &Disks| disks.chunkservers.iter().all(|disk| disk.maintenance_left_ms > 0);
+    let spared = until(wait, async || {
+        let disks = client.disks(Some(what), Some(marked.elapsed())).await?;
+        ensure!(
+            disks.dependent == 0 || !lasts(&disks),
+            "{} copysets are still led there, or have no majority elsewhere that is up and caught up; see spline cluster status, then \
+             try again, or end the maintenance with spline cluster keep {}",
+            disks.dependent,
+            quoted(what)
+        );
+        Ok(disks)
+    });
+    let disks = spared.await.context("not safe to stop")?;
+    ensure!(
+        lasts(&disks),
+        "not safe to stop: the maintenance is over already, try again with more time: for={seconds}s"
+    );
+    Ok(disks)
+}
+
+/// What a drain still has to move, if anything.
+fn left(disks: &Disks) -> Option<String> {
+    let replicas: u32 = disks.chunkservers.iter().map(|disk| disk.replicas).sum();
+    let bytes = ByteSize(disks.chunkservers.iter().map(|disk| disk.bytes).sum());
+    match replicas {
+        0 => disks.in_doubt.then(|| "the leaders of copysets have yet to confirm the end".to_owned()),
+        1 => Some(format!("1 replica with {bytes} left")),
+        _ => Some(format!("{replicas} replicas with {bytes} left")),
+    }
+}
+
+fn human(disks: &Disks, verdict: &str) -> String {
+    let row = |disk: &Disk| {
+        let mut state = disk.state.clone();
+        if disk.draining {
+            state += if disk.replicas == 0 { ", drained" } else { ", draining" };
+        }
+        if disk.maintenance_left_ms > 0 {
+            state += &format!(", maintained for {} min", disk.maintenance_left_ms.div_ceil(60_000));
+        }
+        let data = ByteSize(disk.bytes).to_string();
+        vec![
+            disk.id.to_string(),
+            state,
+            disk.zone.clone(),
+            disk.host.clone(),
+            disk.address.clone(),
+            data,
+            disk.replicas.to_string(),
+            disk.leads.to_string(),
+        ]
+    };
+    let table = table(
+        &["id", "state", "zone", "host", "address", "data", "replicas", "leads"],
+        &[0, 5, 6, 7],
+        disks.chunkservers.iter().map(row),
+    );
+    let obstacles: String = disks.obstacles.iter().map(|obstacle| format!("! {obstacle}\n")).collect();
+    format!("{table}{obstacles}{verdict}\n")
+}

@@ -1,0 +1,327 @@
+//! `spline cluster status`
+//!
+//! Called by [`super::run`]. Must not know generated types or how a table is drawn.
+
+use super::NotServing;
+use crate::mds::{Chunkserver, ClusterStatus, Copyset, Left, MdsClient};
+use crate::ui::output::{Output, ago, table};
+use anyhow::ensure;
+use spline_types::ByteSize;
+use std::cmp::Reverse;
+use std::time::{Duration, Instant};
+
+/// Time between two calls while waiting for the cluster.
+const ASK_EVERY: Duration = Duration::from_millis(200);
+/// Most copysets that are listed unasked. More would push the warnings off the screen.
+const LISTED_MAX: usize = 12;
+
+/// Prints the status, after waiting at most `wait` seconds for all copysets to be healthy.
+pub(super) async fn run(
+    wait: Option<u32>,
+    copysets: bool,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
+    let status = match wait {
+        None => MdsClient::connect_at_home(mds, output).await?.status().await?,
+        Some(seconds) => healthy(mds, Duration::from_secs(seconds.into()), output).await?,
+    };
+    output.print(&status, |status| human(status, copysets))?;
+    ensure!(serves(&status), NotServing);
+    Ok(())
+}
+
+/// Whether guests can write. An older metadata server does not report this, and is assumed to serve them.
+fn serves(status: &ClusterStatus) -> bool {
+    matches!(status.writes.as_str(), "" | "go_on")
+}
+
+/// Waits until every copyset is healthy.
+async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Result<ClusterStatus> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let asked = async { MdsClient::connect_at_home(mds, output).await?.status().await };
+        let missing = match asked.await {
+            Ok(status) => match missing(&status) {
+                None => return Ok(status),
+                Some(missing) => missing,
+            },
+            Err(error) => format!("{error:#}"),
+        };
+        ensure!(Instant::now() < deadline, "cluster is not healthy: waited={}s {missing}", limit.as_secs());
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
+
+/// What the cluster lacks to be healthy, if anything.
+fn missing(status: &ClusterStatus) -> Option<String> {
+    let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
+    let total = status.copysets.len();
+    let healthy =
+        status.copysets.iter().filter(|copyset| copyset.state == "healthy" && !copyset.unproven).count();
+    // Copysets are created once enough chunkservers have registered.
+    let lacks =
+        total == 0 || healthy < total || status.warnings.iter().any(|warning| warning.kind == "recovering");
+    lacks.then(|| {
+        let why: String = status.warnings.iter().map(|warning| format!("; {}", warning.text)).collect();
+        format!("chunkservers_up={up} copysets={total} healthy={healthy}{why}")
+    })
+}
+
+fn count_healthy(status: &ClusterStatus) -> usize {
+    status.copysets.iter().filter(|copyset| copyset.state == "healthy").count()
+}
+
+/// The cluster's level, and the newest one if the cluster is behind. Empty for a metadata server without levels.
+fn level(status: &ClusterStatus) -> String {
+    match (status.level, status.newest_level) {
+        (_, 0) => String::new(),
+        (level, newest) if level < newest => format!(", level {level} of {newest}"),
+        (level, _) => format!(", level {level}"),
+    }
+}
+
+/// The end of the first line: how guests are affected.
+fn felt(status: &ClusterStatus) -> &'static str {
+    match status.writes.as_str() {
+        "" => "",
+        "go_on" => "; guests' writes go on",
+        "refused" => "; guests' writes are refused where they need new space",
+        "wait" => "; guests' writes wait",
+        _ => "; whether guests' writes go on is not known yet",
+    }
+}
+
+fn human(status: &ClusterStatus, all_copysets: bool) -> String {
+    let healthy = grouped(count_healthy(status));
+    let mut text = format!(
+        "cluster {}: {} volumes, {healthy} of {} copysets healthy, version {}{}{}\n",
+        status.cluster_id,
+        grouped(status.volumes as usize),
+        grouped(status.copysets.len()),
+        status.version,
+        level(status),
+        felt(status)
+    );
+    for warning in &status.warnings {
+        text += &format!("! {}\n", warning.text);
+    }
+    text.push('\n');
+    text += &table(
+        &[
+            "id", "state", "zone", "host", "address", "used", "capacity", "replicas", "leads", "heard",
+            "build",
+        ],
+        &[0, 5, 6, 7, 8, 9],
+        status.chunkservers.iter().map(|server| {
+            vec![
+                server.id.to_string(),
+                state(server),
+                server.zone.clone(),
+                server.host.clone(),
+                server.address.clone(),
+                used(server),
+                ByteSize(server.capacity_bytes).to_string(),
+                server.copysets.to_string(),
+                server.leaders.to_string(),
+                ago(server.last_heartbeat_ms),
+                build(server, status),
+            ]
+        }),
+    );
+    let mut shown: Vec<&Copyset> =
+        status.copysets.iter().filter(|copyset| all_copysets || copyset.state != "healthy").collect();
+    let count = shown.len();
+    if !all_copysets {
+        shown.sort_by_key(|copyset| Reverse(copyset.state == "unavailable"));
+        shown.truncate(LISTED_MAX);
+    }
+    if !shown.is_empty() {
+        text.push('\n');
+        text += &copysets(&shown);
+    }
+    if count > shown.len() {
+        text += &format!(
+            "and {} more that are not healthy; --copysets lists all\n",
+            grouped(count - shown.len())
+        );
+    }
+    text
+}
+
+/// Everything that is special about a chunkserver, or `up`.
+fn state(server: &Chunkserver) -> String {
+    let drain = server.drain.map(|Left { bytes_left, seconds_left }| match seconds_left {
+        _ if server.copysets == 0 => "drained".to_owned(),
+        Some(seconds) => format!("draining, {} left", span(seconds)),
+        None => format!("draining, {} left", ByteSize(bytes_left)),
+    });
+    let maintenance = (server.maintenance_left_ms > 0)
+        .then(|| format!("maintenance, {} left", span(server.maintenance_left_ms.div_ceil(1000))));
+    let plain =
+        (server.state != "up" || (drain.is_none() && maintenance.is_none())).then(|| server.state.clone());
+    let lagging = (server.lagging > 0).then(|| "catching up".to_owned());
+    let health = (!matches!(server.health.as_str(), "" | "ok")).then(|| server.health.replace('_', " "));
+    let parts = [plain, health, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn used(server: &Chunkserver) -> String {
+    let percent = server.used_bytes.saturating_mul(100).checked_div(server.capacity_bytes);
+    percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"))
+}
+
+/// The version, and the newest level of the build if it differs from that of the metadata server's.
+fn build(server: &Chunkserver, status: &ClusterStatus) -> String {
+    match server.newest_level {
+        _ if server.version.is_empty() => "-".to_owned(),
+        level if level == 0 || level == status.newest_level => server.version.clone(),
+        level => format!("{} (level {level})", server.version),
+    }
+}
+
+/// `50 s`, `14 min` or `1 h 10 min`.
+fn span(seconds: u64) -> String {
+    match seconds.div_ceil(60) {
+        _ if seconds < 120 => format!("{seconds} s"),
+        minutes @ ..60 => format!("{minutes} min"),
+        minutes => format!("{} h {} min", minutes / 60, minutes % 60),
+    }
+}
+
+/// `1,204`.
+fn grouped(number: usize) -> String {
+    match number {
+        ..1000 => number.to_string(),
+        _ => format!("{},{:03}", grouped(number / 1000), number % 1000),
+    }
+}
+
+fn copysets(shown: &[&Copyset]) -> String {
+    table(
+        &["copyset", "state", "leader", "members", "term", "reason"],
+        &[0, 2, 4],
+        shown.iter().map(|copyset| {
+            let members: Vec<String> = copyset.members.iter().map(ToString::to_string).collect();
+            vec![
+                copyset.id.to_string(),
+                copyset.state.clone(),
+                copyset.leader.map_or_else(|| "-".into(), |leader| leader.to_string()),
+                members.join(","),
+                copyset.term.to_string(),
+                copyset.reason.clone().unwrap_or_default(),
+            ]
+        }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mds::Warning;
+
+    #[test]
+    fn the_wait_ends_only_when_all_members_have_shown_that_they_keep_up() {
+        let mut status = status();
+        status.copysets.retain(|copyset| copyset.state == "healthy");
+        assert_eq!(missing(&status), None);
+        status.copysets[0].unproven = true;
+        assert!(missing(&status).is_some());
+    }
+
+    fn status() -> ClusterStatus {
+        let copyset = |id, state: &str| Copyset {
+            id,
+            members: vec![1, 2, 3],
+            leader: None,
+            term: 1,
+            unproven: false,
+            state: state.into(),
+            reason: (state != "healthy").then(|| "chunkserver 3 is down".into()),
+        };
+        ClusterStatus {
+            cluster_id: "c".into(),
+            version: "0.1.0".into(),
+            volumes: 1,
+            chunkservers: Vec::new(),
+            copysets: vec![copyset(1, "healthy"), copyset(2, "degraded")],
+            writes: "go_on".into(),
+            warnings: Vec::new(),
+            level: 0,
+            newest_level: 0,
+            rebuild: None,
+        }
+    }
+
+    #[test]
+    fn what_is_missing_is_told() {
+        let mut status = status();
+        assert_eq!(missing(&status).as_deref(), Some("chunkservers_up=0 copysets=2 healthy=1"));
+        status.copysets.pop();
+        assert_eq!(missing(&status), None);
+        status.copysets.clear();
+        assert!(missing(&status).is_some(), "a cluster without copysets can hold nothing");
+    }
+
+    #[test]
+    fn the_first_line_says_what_guests_feel_and_the_next_ones_why() {
+        let mut status = status();
+        let first = "cluster c: 1 volumes, 1 of 2 copysets healthy, version 0.1.0";
+        for (writes, end, is_served) in [
+            ("go_on", "; guests' writes go on", true),
+            ("wait", "; guests' writes wait", false),
+            ("refused", "; guests' writes are refused where they need new space", false),
+            ("unknown", "; whether guests' writes go on is not known yet", false),
+            ("", "", true),
+        ] {
+            status.writes = writes.into();
+            assert_eq!(human(&status, false).lines().next(), Some(format!("{first}{end}").as_str()));
+            assert_eq!(serves(&status), is_served, "{writes}");
+        }
+        (status.level, status.newest_level) = (1, 2);
+        assert!(human(&status, false).contains("version 0.1.0, level 1 of 2\n"));
+        status.level = 2;
+        assert!(human(&status, false).contains("version 0.1.0, level 2\n"));
+        status.warnings = vec![Warning { kind: "down".into(), text: "chunkserver 3 is down".into() }];
+        assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));
+        assert!(missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down")));
+    }
+
+    #[test]
+    fn ten_thousand_troubled_copysets_fit_on_a_screen_with_the_worst_first() {
+        let mut status = status();
+        status.copysets = (1..=10_000).map(|id| Copyset { id, ..status.copysets[1].clone() }).collect();
+        status.copysets[9000].state = "unavailable".into();
+        let text = human(&status, false);
+        assert!(text.lines().count() < 24 && text.contains("0 of 10,000 copysets"), "{text}");
+        assert!(text.contains("REASON\n   9001  unavailable") && text.contains("and 9,988 more"), "{text}");
+        assert!(human(&status, true).lines().count() > 10_000);
+    }
+
+    #[test]
+    fn a_chunkserver_shows_what_is_done_with_it_and_its_build() {
+        let mut server = Chunkserver { state: "up".into(), copysets: 212, ..Chunkserver::default() };
+        assert_eq!([state(&server), used(&server), build(&server, &status())], ["up", "-", "-"]);
+        server.drain = Some(Left { bytes_left: 1 << 30, seconds_left: Some(4190) });
+        (server.used_bytes, server.capacity_bytes, server.version, server.newest_level) =
+            (390, 1000, "0.1.0".into(), 1);
+        assert_eq!(
+            [state(&server), used(&server), build(&server, &status())],
+            ["draining, 1 h 10 min left", "39 %", "0.1.0 (level 1)"]
+        );
+        (server.state, server.copysets, server.maintenance_left_ms) = ("down".into(), 0, 1_799_000);
+        assert_eq!(state(&server), "down, drained, maintenance, 30 min left");
+        let hanging =
+            Chunkserver { state: "up".into(), health: "hanging_disk".into(), ..Chunkserver::default() };
+        assert_eq!(state(&hanging), "up, hanging disk");
+    }
+
+    #[test]
+    fn only_troubled_copysets_are_listed_unless_asked() {
+        let text = human(&status(), false);
+        assert!(text.contains("1 of 2 copysets healthy"), "{text}");
+        assert!(text.contains("  chunkserver 3 is down\n"), "{text}");
+        assert!(text.contains("degraded") && !text.contains("\n      1  healthy"), "{text}");
+        assert!(human(&status(), true).lines().count() > text.lines().count());
+    }
+}

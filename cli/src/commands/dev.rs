@@ -1,0 +1,140 @@
+//! `spline dev`: metadata server, three chunkservers, a gateway and a worker in this process, and a nebd process per export.
+//!
+//! Called by `main`. Modules in the order of a start: [`state`] (the directory and what is remembered) → [`parts`]
+//! (what runs in this process) → [`exports`] (nebd processes, kept alive) → [`check`] or [`instructions`].
+//!
+//! If this process crashes, its nebd processes keep running. The next start finds and keeps them, and their guests notice only a delay. A
+//! clean stop ends them.
+
+pub mod check;
+pub mod exports;
+pub mod instructions;
+pub mod parts;
+pub mod state;
+
+use crate::args;
+use crate::exports::nbd_client::NbdAddress;
+use crate::exports::nebd::{Listen, NebdSpec};
+use crate::mds::MdsClient;
+use crate::ui::output::Output;
+use anyhow::Context;
+use exports::Exports;
+use parts::Parts;
+use spline_process::signals::Stop;
+use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
+use state::DevDir;
+use std::time::{Duration, Instant};
+use tokio::net::UnixStream;
+
+/// The volume that the first start creates. It uses disk space only for data that is written.
+const FIRST_VOLUME: (&str, ByteSize) = ("disk0", ByteSize(10 << 30));
+/// The volume that `--check` writes to. It has no other data.
+const CHECK_VOLUME: (&str, ByteSize) = ("check", ByteSize(1 << 30));
+/// The default of `spline volume create`.
+const BLOCK_BYTES: u32 = 512;
+/// Longest wait for all parts to serve. Usually they need a second, but a busy machine must not fail a demonstration.
+const START_LIMIT: Duration = Duration::from_secs(60);
+/// Longest wait for threads after all parts have stopped. One that hangs in a backup directory must not keep the process alive.
+const END_LIMIT: Duration = Duration::from_secs(5);
+
+/// Runs the cluster until Ctrl-C, or until the check is done.
+///
+/// # Errors
+/// What could not be started, or what the check found.
+pub fn run(wanted: &args::Dev, output: Output) -> anyhow::Result<()> {
+    let began = Instant::now();
+    let dir = DevDir::open(&wanted.dir, wanted.fresh)?;
+    spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=error")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let parts = runtime.block_on(Parts::start(&dir, wanted.copysets))?;
+    // Until here a signal ends the process at once. That does no harm, because nobody is served yet and all parts survive a crash.
+    let stop = Stop::install().context("can not handle SIGTERM and SIGINT")?;
+    let outcome = serve(wanted, output, &dir, &runtime, began, &parts, stop);
+    runtime.block_on(parts.shutdown());
+    runtime.shutdown_timeout(END_LIMIT);
+    outcome
+}
+
+/// Does everything that happens while the parts run. The caller stops the parts, whatever the result is.
+fn serve(
+    wanted: &args::Dev,
+    output: Output,
+    dir: &DevDir,
+    runtime: &tokio::runtime::Runtime,
+    began: Instant,
+    parts: &Parts,
+    stop: Stop,
+) -> anyhow::Result<()> {
+    let (name, size) = if wanted.check { CHECK_VOLUME } else { FIRST_VOLUME };
+    let (left, next_volume) = runtime.block_on(ready_volume(dir, name, size))?;
+    let address = NbdAddress::Unix(dir.export_socket(name));
+    let spec = NebdSpec {
+        volume: name.to_owned(),
+        gateway: dir.gateway_socket(),
+        listen: Listen::Nbd(address.clone()),
+        read_only: false,
+        shared: false,
+        force: false,
+        migrate: false,
+        user: None,
+        metrics: None,
+        runtime_dir: dir.runtime_dir(),
+        log: dir.nebd_log(name),
+    };
+    let exports = Exports::start(vec![spec.clone()], START_LIMIT)?;
+    let outcome = match wanted.check {
+        true => check::run(dir, &spec, &address, left, output),
+        false => {
+            output.print(
+                &instructions::facts(dir, parts, &spec, next_volume, began.elapsed()),
+                instructions::human,
+            )?;
+            runtime.block_on(until_stopped(stop, parts))
+        }
+    };
+    exports.stop();
+    outcome
+}
+
+/// Waits for Ctrl-C.
+///
+/// # Errors
+/// If a part fails.
+async fn until_stopped(stop: Stop, parts: &Parts) -> anyhow::Result<()> {
+    let stop = UnixStream::from_std(stop.into_socket()?)?;
+    tokio::select! {
+        _ = stop.readable() => Ok(()),
+        why = parts.failed() => {
+            tracing::error!(why, "a part has failed");
+            anyhow::bail!("a part of the cluster has failed: {why}")
+        }
+    }
+}
+
+/// Waits until the cluster can serve, and creates the volume `name` if it does not exist. Returns the seed of the data that the last
+/// check left on it, and a free volume name.
+async fn ready_volume(dir: &DevDir, name: &str, size: ByteSize) -> anyhow::Result<(Option<u64>, String)> {
+    let mds = MdsClient::connect(&[dir.state().mds.to_string()]).await?;
+    parts::wait_until_led(&mds, START_LIMIT).await?;
+    // A cluster with volumes keeps its level, so that the build before can still open it.
+    if mds.status().await?.volumes == 0 {
+        parts::raise_level(&mds, START_LIMIT).await?;
+    }
+    let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;
+    let is_for_check = name.as_str() == CHECK_VOLUME.0;
+    let left = match mds.find(&name).await? {
+        Some(volume) if is_for_check => check::left_on(&volume, dir.state().checked)?,
+        Some(_) => None,
+        None => {
+            let volume =
+                mds.create(&name, size, BLOCK_BYTES, OnUnavailable::Wait, VolumeLimits::NONE).await?;
+            if is_for_check {
+                dir.remember_check(volume.created_unix_ms)?;
+            }
+            None
+        }
+    };
+    let volumes = mds.list().await?;
+    let mut names = (1..).map(|number| format!("disk{number}"));
+    Ok((left, names.find(|name| volumes.iter().all(|volume| volume.name != *name)).unwrap_or_default()))
+}

@@ -1,0 +1,236 @@
+//! `spline host …`
+//!
+//! Called by `main`. Must not know generated types or what a certificate contains.
+
+use crate::commands::cluster::access;
+use crate::flags::value;
+use crate::mds::MdsClient;
+use crate::mds::hosts::{Host, Hosts, Invitation, Removal};
+use crate::ui::output::{Output, ago, list, table, unix_ms, utc};
+use anyhow::{anyhow, ensure};
+use clap::Subcommand;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The roles that a host has unless `--only` is given.
+const USUAL_ROLES: [&str; 2] = ["gateway", "chunkserver"];
+const WORKER: &str = "worker";
+const ROLES: [&str; 5] = ["gateway", "chunkserver", "mds", "admin", WORKER];
+/// Time between two calls while waiting for hosts, which report each second.
+const ASK_EVERY: Duration = Duration::from_millis(200);
+
+/// Commands on hosts.
+#[derive(Debug, Subcommand)]
+pub enum HostCommand {
+    /// Print for each host the command with which it joins. Its token is a secret, and works once, within an hour
+    #[command(
+        after_help = "Examples:\n  spline host add host2 host3\n  spline host add host4 --role mds\n  spline host add host2 --role worker    also for a host that has joined\n  spline host add guests1 --only gateway\n  spline host add --all                  in a cluster that is still open"
+    )]
+    Add {
+        /// Names for the hosts. They need not be known to DNS
+        #[arg(required_unless_present = "all", value_name = "NAME")]
+        names: Vec<String>,
+        /// A role besides gateway and chunkserver. admin: its admins may change the cluster. mds: it may run a metadata server too.
+        /// worker: it may run a worker; a host that has joined keeps its other roles
+        #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', value_parser = ROLES)]
+        roles: Vec<String>,
+        /// Give these roles, separated by commas, and no others
+        #[arg(long, value_name = "ROLE", value_delimiter = ',', value_parser = ROLES, conflicts_with_all = ["roles", "all"])]
+        only: Vec<String>,
+        /// Every host that runs a server of the cluster and has not joined, with the roles that it needs
+        #[arg(long)]
+        all: bool,
+    },
+    /// List the hosts, and say whether the cluster is closed
+    #[command(after_help = "Example:\n  spline host ls")]
+    Ls,
+    /// Revoke the certificate and the token of a host. Its connections end within seconds, and its guests wait
+    #[command(after_help = "Example:\n  spline host rm host2")]
+    Rm {
+        /// The host, as `host ls` shows it
+        name: String,
+        /// Do it even if a metadata server of the cluster runs there
+        #[arg(long)]
+        force: bool,
+    },
+    /// Have hosts replace their keys now, as they do each month
+    #[command(after_help = "Examples:\n  spline host renew host2 --wait 1min\n  spline host renew --all")]
+    Renew {
+        /// The hosts
+        #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
+        names: Vec<String>,
+        /// Every host
+        #[arg(long)]
+        all: bool,
+        /// Wait until they use the new keys, at most for this time; then fail, and say who is missing
+        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        wait: Option<u32>,
+    },
+    /// Give chunkservers to the host into which their disks were put
+    #[command(after_help = "Example:\n  spline host adopt host3 4 5")]
+    Adopt {
+        /// The host that has the disks now
+        name: String,
+        /// The chunkservers' ids, as `cluster status` shows them
+        #[arg(required = true, value_name = "ID")]
+        chunkservers: Vec<u32>,
+    },
+}
+
+/// Carries out one command on hosts.
+///
+/// # Errors
+/// The metadata server's error, or that it does not answer.
+pub async fn run(command: HostCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let client = MdsClient::connect_at_home(mds, output).await?;
+    match command {
+        HostCommand::Add { names, roles, only, all } => {
+            let known = client.hosts().await?.hosts;
+            let wanted =
+                |had: &[String]| if roles.is_empty() { only.clone() } else { with_further(had, &roles) };
+            let mut by_roles = BTreeMap::from_iter(all.then(|| (wanted(&[]), Vec::new())));
+            for name in names {
+                let had = known.iter().find(|host| host.name.eq_ignore_ascii_case(&name));
+                by_roles.entry(wanted(had.map_or(&[], |host| &host.roles))).or_default().push(name);
+            }
+
+            let mut invited = Vec::new();
+            for (roles, names) in by_roles {
+                let all = all && roles == wanted(&[]);
+                invited.extend(client.add_hosts(names, roles, all, &known).await?);
+            }
+            output.print(&invited, |all| invitations(all))
+        }
+        HostCommand::Ls => output.print(&client.hosts().await?, describe),
+        HostCommand::Rm { name, force } => {
+            let describe = |Removal { removed, chunkservers }: &Removal| match chunkservers.is_empty() {
+                true => format!("host {removed} is removed"),
+                false => format!(
+                    "host {removed} is removed; chunkservers that are cut off: {}",
+                    list(chunkservers)
+                ),
+            };
+            access::print_change(&client.remove_host(name, force).await?, describe, output)
+        }
+        HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,
+        HostCommand::Adopt { name, chunkservers } => {
+            client.move_disks(name.clone(), chunkservers.clone()).await?;
+            output.print(&json!({ "host": name, "chunkservers": chunkservers }), |_| {
+                format!("chunkservers that belong to {name} from now on: {}", list(&chunkservers))
+            })
+        }
+    }
+}
+
+/// The roles after `--role`. `worker` comes and stays independently of the others, so that no host loses or gains one unnoticed.
+fn with_further(had: &[String], further: &[String]) -> Vec<String> {
+    let has = |roles: &[String], role: &str| roles.iter().any(|other| other == role);
+    let keeps_all = !had.is_empty() && further.iter().all(|role| role == WORKER);
+    let is_wanted = |role: &&str| {
+        has(further, role)
+            || if keeps_all || *role == WORKER { has(had, role) } else { USUAL_ROLES.contains(role) }
+    };
+    ROLES.into_iter().filter(is_wanted).map(str::to_owned).collect()
+}
+
+async fn renew(
+    client: &MdsClient,
+    names: Vec<String>,
+    wait: Option<u32>,
+    output: Output,
+) -> anyhow::Result<()> {
+    let names = client.order_renewal(names).await?;
+    if let Some(seconds) = wait {
+        until_done(seconds, async || {
+            let hosts = client.hosts().await?.hosts.into_iter();
+            let left: Vec<_> = hosts
+                .filter(|host| host.renewing && names.contains(&host.name))
+                .map(|host| host.name)
+                .collect();
+            ensure!(left.is_empty(), "a host renews its key when a server runs on it: hosts={}", list(&left));
+            Ok(())
+        })
+        .await?;
+    }
+    output.print(&json!({ "hosts": names, "done": wait.is_some() }), |_| match wait {
+        Some(_) => format!("hosts that use a new key: {}", list(&names)),
+        None => format!("hosts that get a new key: {}; see spline host ls", list(&names)),
+    })
+}
+
+/// Repeats `look` until it succeeds. Its calls may fail meanwhile, because new certificates end connections.
+pub(crate) async fn until_done<T>(
+    seconds: u32,
+    look: impl AsyncFn() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let begun = Instant::now();
+    loop {
+        match look().await {
+            Err(_) if begun.elapsed().as_secs() < seconds.into() => tokio::time::sleep(ASK_EVERY).await,
+            last => {
+                return last.map_err(|why| anyhow!("not done within {seconds} s, but it goes on; {why:#}"));
+            }
+        }
+    }
+}
+
+fn invitations(all: &[Invitation]) -> String {
+    let lines = |one: &Invitation| {
+        let at =
+            if one.addresses.is_empty() { String::new() } else { format!(" at {}", list(&one.addresses)) };
+        let until = one.expires_unix_ms.map(|end| format!(", until {}", utc(end))).unwrap_or_default();
+        format!("# on {}{at} ({}){until}:\nsudo {}\n", one.host, list(&one.roles), one.command)
+    };
+    if all.is_empty() {
+        "every host that runs a server has joined".into()
+    } else {
+        all.iter().map(lines).collect()
+    }
+}
+
+fn describe(all: &Hosts) -> String {
+    let titles = ["name", "state", "roles", "address", "chunkservers", "generation", "renewed", "heard"];
+    let hosts = match all.hosts.is_empty() {
+        true => "no hosts; add one with: spline host add NAME\n".into(),
+        false => table(&titles, &[5, 6, 7], all.hosts.iter().map(row)),
+    };
+    let plain: String = all.speak_plain.iter().map(|who| format!("! needs plain text: {who}\n")).collect();
+    format!("{hosts}\n{}\n{plain}", access::describe(&all.plain))
+}
+
+fn row(host: &Host) -> Vec<String> {
+    let since = |ms: Option<u64>| match ms {
+        None => "-".to_owned(),
+        Some(0..1000) => "now".to_owned(),
+        Some(ms) => ago(ms),
+    };
+    vec![
+        host.name.clone(),
+        if host.renewing && host.state == "joined" { "renewing".into() } else { host.state.clone() },
+        list(&host.roles),
+        list(&host.addresses),
+        list(&host.chunkservers),
+        host.generation.to_string(),
+        since(host.renewed_unix_ms.map(|then| unix_ms().saturating_sub(then))),
+        since(host.heard_ms),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_role_worker_neither_costs_nor_brings_another_role() {
+        let split = |roles: &str| Vec::from_iter(roles.split_terminator(',').map(str::to_owned));
+        for (had, further, wanted) in [
+            ("", "worker", "gateway,chunkserver,worker"),
+            ("gateway,admin", "worker", "gateway,admin,worker"),
+            ("gateway,worker", "admin", "gateway,chunkserver,admin,worker"),
+            ("gateway,mds,admin", "admin", "gateway,chunkserver,admin"),
+        ] {
+            assert_eq!(with_further(&split(had), &split(further)).join(","), wanted);
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! `spline mds backup` and `spline mds accept-loss`.
+//!
+//! Must not know: generated types, what a backup contains.
+
+use crate::mds::MdsClient;
+use crate::mds::recovery::Loss;
+use crate::ui::confirm;
+use crate::ui::output::{Output, pairs};
+use anyhow::{Context, bail, ensure};
+use clap::Subcommand;
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The commands.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it. The authority's key, a secret, goes to
+    /// FILE.key
+    #[command(after_help = "Example:\n  spline mds backup /backup/today")]
+    Backup {
+        /// An existing file is replaced once the new one is complete
+        file: PathBuf,
+    },
+    /// After a restore, stop waiting for chunkservers whose disks are lost. Names the volumes that this hurts
+    #[command(after_help = "Example:\n  spline mds accept-loss")]
+    AcceptLoss {
+        /// Do not ask. Without this flag and without a terminal, only the volumes are named
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+/// Runs a command.
+///
+/// # Errors
+/// Those of the server and of the file; or that a loss was not confirmed.
+pub async fn run(command: BackupCommand, mds: &MdsClient, output: Output) -> anyhow::Result<()> {
+    match command {
+        BackupCommand::Backup { file } => back_up(&file, mds, output).await,
+        BackupCommand::AcceptLoss { yes } => {
+            let loss = mds.accept_loss(yes).await?;
+            output.print(&loss, describe)?;
+            if !yes {
+                if output.json || !confirm::can_ask() || !confirm::confirmed("Go on without them?")? {
+                    bail!("nothing has changed; if those disks are lost for good, repeat with --yes");
+                }
+                ensure!(
+                    mds.accept_loss(false).await? == loss,
+                    "the loss is another one by now, and was not accepted: repeat the command"
+                );
+                output.print(&mds.accept_loss(true).await?, |_| ACCEPTED.to_owned())?;
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result<()> {
+    let path = file.display().to_string();
+    ensure!(file.is_file() || !file.exists(), "not a regular file, name one: path={path}");
+    let (bytes, keys) = mds.backup().await?;
+    // It has no secret, and the service's user must read the file.
+    replace(&file.canonicalize().unwrap_or_else(|_| file.into()), &bytes, 0o644)
+        .with_context(|| format!("can not write the backup: path={path}"))?;
+    let key_path = (!keys.is_empty()).then(|| format!("{path}.key"));
+    if key_path.is_some() {
+        replace(&file.with_added_extension("key"), &keys, 0o600)
+            .with_context(|| format!("can not write the authority's key: path={path}.key"))?;
+    }
+    output.print(&serde_json::json!({ "path": path, "bytes": bytes.len(), "key_path": key_path }), |_| {
+        let key = match &key_path {
+            Some(path) => format!("wrote the authority's key to {path}; keep it secret"),
+            None => "got no key of an authority: the leader has none, or this host has not joined".into(),
+        };
+        format!("wrote {} bytes of metadata to {path}\n{key}", bytes.len())
+    })
+}
+
+const ACCEPTED: &str = "the loss is accepted, volumes open again";
+
+fn describe(loss: &Loss) -> String {
+    fn list(items: &[impl Display]) -> String {
+        let all: Vec<_> = items.iter().map(ToString::to_string).collect();
+        if all.is_empty() { "-".to_owned() } else { all.join(", ") }
+    }
+    let rows = pairs(&[
+        ("silent copysets", list(&loss.copysets)),
+        ("silent chunkservers", list(&loss.chunkservers)),
+        ("volumes with data there", list(&loss.hurt)),
+        ("volumes that may lose writes", list(&loss.at_risk)),
+    ]);
+    rows + if loss.accepted { ACCEPTED } else { "" }
+}
+
+/// Writes a file durably. If that fails, an older one stays as it is.
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let mut partial = path.clone().into_os_string();
+    partial.push(format!(".{}.new", std::process::id()));
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(&partial)?;
+    let written =
+        file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, &path));
+    written.inspect_err(|_| _ = fs::remove_file(&partial))?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+}

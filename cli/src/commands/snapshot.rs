@@ -1,0 +1,274 @@
+//! `spline snapshot …`
+//!
+//! Called by `main`. Must not know generated types, or how a snapshot is cut.
+
+use crate::flags::value;
+use crate::mds::snapshots::{Cut, Deleted, Snapshot};
+use crate::mds::{MdsClient, Volume};
+use crate::ui::output::{Output, WrongUsage, ago, table, unix_ms};
+use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
+use crate::ui::{confirm, exit};
+use anyhow::{Context, ensure};
+use spline_types::{ByteSize, SnapshotName, VolumeName};
+use std::time::{Duration, Instant};
+
+/// Time between two looks at a rollback, which takes a heartbeat or two.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// A rollback that takes longer is held up by more than an election.
+const SLOW: Duration = Duration::from_secs(15);
+
+/// Commands on snapshots.
+#[derive(clap::Subcommand, Debug)]
+pub enum SnapshotCommand {
+    /// Keep the content that volumes have now, also while guests write. Several volumes are cut at one point, or not at all
+    #[command(
+        after_help = "Examples:\n  spline snapshot create vm1@monday\n  spline snapshot create db-data@a db-log@a"
+    )]
+    Create {
+        /// The new snapshots
+        #[arg(required = true, value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
+        names: Vec<VolumeName>,
+        /// Take a volume from a gateway that does not respond; only if that host is gone for good
+        #[arg(long)]
+        force: bool,
+        /// Changes nothing: it is ready when the command returns
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// List snapshots, the oldest of each volume first
+    #[command(alias = "list", after_help = "Example:\n  spline snapshot ls vm1")]
+    Ls {
+        /// Only those of this volume
+        #[arg(value_parser = value::volume)]
+        volume: Option<VolumeName>,
+        /// Also hidden ones, which live only as long as a clone, a task or an export needs them
+        #[arg(long, short)]
+        all: bool,
+    },
+    /// Delete snapshots. Their clones and exports go on working, and keep the space until they end
+    #[command(after_help = "Example:\n  spline snapshot rm vm1@monday")]
+    Rm {
+        /// The snapshots
+        #[arg(required = true, value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
+        names: Vec<VolumeName>,
+        /// Do not ask for confirmation at a terminal
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Delete all snapshots of a volume
+    #[command(after_help = "Example:\n  spline snapshot purge vm1")]
+    Purge {
+        /// The volume
+        #[arg(value_parser = value::volume)]
+        volume: VolumeName,
+        /// Do not ask for confirmation at a terminal
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Rename a snapshot
+    #[command(after_help = "Example:\n  spline snapshot rename vm1@monday vm1@golden")]
+    Rename {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
+        name: VolumeName,
+        /// Its new name, with or without VOLUME@
+        new_name: String,
+    },
+    /// Give a volume the content of one of its snapshots. The volume must not be exported. Its size and its newer snapshots stay
+    #[command(after_help = "Example:\n  spline snapshot rollback vm1@monday")]
+    Rollback(RollBack),
+    /// Make snapshots of a volume regularly, and delete the old ones of these; or show such schedules
+    #[command(
+        after_help = "Examples:\n  spline snapshot schedule vm1 every 1h keep 24 hourly 7 daily\n  spline snapshot schedule vm1 off\n  spline snapshot schedule"
+    )]
+    Schedule(crate::commands::schedule::Wanted),
+}
+
+/// What to roll back, and whether to wait for it.
+#[derive(clap::Args, Debug)]
+pub struct RollBack {
+    /// The snapshot
+    #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
+    name: VolumeName,
+    /// Do not ask for confirmation at a terminal
+    #[arg(long, short)]
+    yes: bool,
+    /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
+    #[arg(long)]
+    force: bool,
+    /// Return at once. The volume can not be opened until the rollback is done, which `volume info` shows
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    progress: ProgressFlags,
+}
+
+/// Carries out one command on snapshots.
+///
+/// # Errors
+/// What the metadata server says, or that it does not answer.
+pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let client = MdsClient::connect_at_home(mds, output).await?;
+    match command {
+        SnapshotCommand::Create { names, force, .. } => {
+            output.print(&client.cut(&names, force).await?, created)
+        }
+        SnapshotCommand::Ls { volume, all } => {
+            let mut found = client.snapshots(volume.as_ref(), all).await?;
+            found.sort_by(|a, b| a.volume.cmp(&b.volume));
+            output.print(&found, |found| list(found, unix_ms()))
+        }
+        SnapshotCommand::Rm { names, yes } => {
+            let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+            ask(yes, &format!("delete {}?", names.join(", ")))?;
+            delete(&client, &names, output).await
+        }
+        SnapshotCommand::Purge { volume, yes } => {
+            let found = exit::if_found(client.snapshots(Some(&volume), false).await)?;
+            let names: Vec<_> = found.iter().flatten().map(Snapshot::full_name).collect();
+            ask(yes || names.is_empty(), &format!("delete all snapshots of {volume} ({})?", names.len()))?;
+            delete(&client, &names, output).await
+        }
+        SnapshotCommand::Rename { name, new_name } => {
+            let renamed = client.rename_snapshot(&name, &sibling(&name, &new_name)?).await?;
+            output.print(&renamed, |renamed| format!("renamed {name} to {}", renamed.full_name()))
+        }
+        SnapshotCommand::Schedule(wanted) => {
+            crate::commands::schedule::run(&client, wanted, None, output).await
+        }
+        SnapshotCommand::Rollback(wanted) => roll_back(&client, wanted, output).await,
+    }
+}
+
+/// The volume that a name means, or whose snapshot it means.
+pub fn volume_of(name: &VolumeName) -> VolumeName {
+    name.snapshot().map_or_else(|| name.clone(), |(volume, _)| volume)
+}
+
+/// Reads `SNAPSHOT` or `VOLUME@SNAPSHOT`, which must belong to the same volume as `name`.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, WrongUsage> {
+    let volume = volume_of(name);
+    match text.split_once('@').unwrap_or(("", text)) {
+        (of, snapshot) if of.is_empty() || of == volume.as_str() => snapshot.parse().map_err(WrongUsage),
+        (_, snapshot) => Err(WrongUsage(format!(
+            "both must belong to one volume, write {volume}@{snapshot}: value={text}"
+        ))),
+    }
+}
+
+/// Asks a person. Scripts are not asked, as with `rbd snap`.
+fn ask(yes: bool, question: &str) -> anyhow::Result<()> {
+    ensure!(
+        yes || !confirm::can_ask() || confirm::confirmed(question)?,
+        "not confirmed, nothing has changed"
+    );
+    Ok(())
+}
+
+async fn delete(client: &MdsClient, names: &[String], output: Output) -> anyhow::Result<()> {
+    let mut all = Vec::new();
+    for name in names {
+        let done = client.delete_snapshot(name).await;
+        all.push(if all.is_empty() {
+            done
+        } else {
+            done.with_context(|| format!("deleted only those before {name}"))
+        }?);
+    }
+    output.print(
+        &all,
+        |all| if all.is_empty() { "no snapshots".into() } else { all.iter().map(deleted).collect() },
+    )
+}
+
+async fn roll_back(client: &MdsClient, wanted: RollBack, output: Output) -> anyhow::Result<()> {
+    let (name, of) = (&wanted.name, volume_of(&wanted.name));
+    ask(wanted.yes, &format!("roll back to {name}, and lose the present content of {of}?"))?;
+    let mut volume = client.roll_back(name, wanted.force).await?;
+    if !wanted.no_wait {
+        let progress = Progress::new(
+            format!("rolling back to {name}"),
+            Unit::Things("copysets"),
+            wanted.progress,
+            output,
+        );
+        let done = Interrupt::catch()?.or(until_rolled_back(client, &of, progress, output)).await;
+        volume = (done.context("interrupted").flatten())
+            .with_context(|| format!("the rollback goes on, see `spline volume info {of}`"))?;
+    }
+    output.print(&volume, |volume| match volume.rollback {
+        Some(_) => format!("rolling back to {name}; `spline volume info {of}` shows how far it is"),
+        None => format!("rolled back to {name}"),
+    })
+}
+
+/// Waits for as long as the copysets need.
+async fn until_rolled_back(
+    client: &MdsClient,
+    name: &VolumeName,
+    mut progress: Progress,
+    output: Output,
+) -> anyhow::Result<Volume> {
+    let mut warn_at = Some(Instant::now() + SLOW);
+    loop {
+        let volume = client.get(name).await?;
+        let Some(rollback) = &volume.rollback else { return Ok(volume) };
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            progress.clear();
+            output.warn(
+                "the rollback waits for copysets, see `spline cluster status`; Ctrl-C ends only the wait",
+            );
+        }
+        progress.show(
+            rollback.copysets.saturating_sub(rollback.copysets_left).into(),
+            Some(rollback.copysets.into()),
+        );
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+fn created(cut: &Cut) -> String {
+    let line = |it: &Snapshot| match cut.existed {
+        true => format!(
+            "{} exists, it was created {}\n",
+            it.full_name(),
+            ago(unix_ms().saturating_sub(it.created_unix_ms))
+        ),
+        false => format!("created {}\n", it.full_name()),
+    };
+    cut.snapshots.iter().map(line).collect()
+}
+
+fn deleted(Deleted { name, existed, needed_by }: &Deleted) -> String {
+    match (existed, needed_by.is_empty()) {
+        (false, _) => format!("{name} does not exist\n"),
+        (true, true) => format!("deleted {name}\n"),
+        (true, false) => format!("deleted {name}; its space is still needed by {}\n", needed_by.join(", ")),
+    }
+}
+
+fn list(snapshots: &[Snapshot], now_ms: u64) -> String {
+    if snapshots.is_empty() {
+        return "no snapshots; create one with: spline snapshot create VOLUME@NAME".into();
+    }
+    let row = |it: &Snapshot| {
+        let kept = match it {
+            Snapshot { hidden: true, .. } => "while needed",
+            Snapshot { scheduled: true, .. } => "by schedule",
+            _ => "until deleted",
+        };
+        let created = ago(now_ms.saturating_sub(it.created_unix_ms));
+        vec![
+            it.full_name(),
+            ByteSize(it.size_bytes).to_string(),
+            created,
+            it.children.to_string(),
+            kept.into(),
+        ]
+    };
+    table(&["name", "size", "created", "clones", "kept"], &[1, 3], snapshots.iter().map(row))
+}

@@ -1,0 +1,146 @@
+//! `spline top`: the busiest volumes and the slowest disks of the whole cluster.
+//!
+//! Called by `main`. `view` turns figures into text, `terminal` owns screen and keys. Must not know generated types.
+
+mod terminal;
+mod view;
+
+use crate::mds::MdsClient;
+use crate::mds::activity::{Activity, Disk, VolumeOrder};
+use crate::ui::output::Output;
+use anyhow::{Context, ensure};
+use spline_rpc::activity::OFTEN;
+use std::time::{Duration, Instant};
+use terminal::{Event, Terminal};
+
+/// Volumes of a single round, unless `--limit` is given.
+const LIMIT: u16 = 20;
+/// Time between two calls while a single round waits for its figures.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Longest wait for them: they take five seconds, and each new leader of the metadata servers begins again.
+const SETTLE_LIMIT: Duration = Duration::from_secs(30);
+
+/// What to show.
+#[derive(clap::Args, Clone, Copy, Debug)]
+#[command(
+    after_help = "Keys:\n  i b l  rank volumes by IOPS, bandwidth, latency\n  s u    rank disks by sync time, used space\n  q      quit\n\nExamples:\n  spline top\n  spline top --sort latency --limit 5 --json"
+)]
+pub struct Top {
+    /// By what volumes are ranked; those whose requests get no answer always come first
+    #[arg(long, value_enum, default_value = "iops", value_name = "FIGURE")]
+    sort: VolumeOrder,
+    /// By what disks are ranked; those that are down always come first
+    #[arg(long, value_enum, default_value = "sync", value_name = "FIGURE")]
+    sort_disks: DiskOrder,
+    /// Most volumes to list (default: what fits on the screen; 20 for a single round)
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    limit: Option<u16>,
+    /// Measure for up to five seconds, print a single round, and end; the default with --json or without a terminal
+    #[arg(long)]
+    once: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+enum DiskOrder {
+    /// Mean time of a durable write
+    Sync,
+    /// Share of the space that is used
+    Used,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster are shown on the screen.
+pub async fn run(wanted: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let mds = MdsClient::connect_at_home(mds, output).await?;
+    let mut activity = ask(&mds, wanted, LIMIT).await?;
+    if !wanted.once && !output.json && Terminal::is_there() {
+        return watch(&mds, wanted, activity).await;
+    }
+    let deadline = Instant::now() + SETTLE_LIMIT;
+    while !activity.settled {
+        ensure!(
+            Instant::now() < deadline,
+            "no metadata server leads for long enough to collect figures, see `spline mds status`: waited={SETTLE_LIMIT:?}"
+        );
+        tokio::time::sleep(ASK_EVERY).await;
+        activity = ask(&mds, wanted, LIMIT).await?;
+    }
+    output.print(&activity, view::page)
+}
+
+/// Refreshes the screen until the user quits. Keys work also while a call waits.
+async fn watch(mds: &MdsClient, mut wanted: Top, mut activity: Activity) -> anyhow::Result<()> {
+    let mut terminal = Terminal::open().context("can not use the terminal, try --once")?;
+    let (mut heard, mut failure) = (Instant::now(), None);
+    let after = |pause, wanted| async move {
+        tokio::time::sleep(pause).await;
+        ask(mds, wanted, Terminal::size().rows).await
+    };
+    let mut next = std::pin::pin!(after(Duration::ZERO, wanted));
+    loop {
+        let trouble = view::trouble(heard.elapsed(), failure.as_ref());
+        terminal.draw(&view::screen(&activity, wanted, trouble, Terminal::size()))?;
+        tokio::select! {
+            answer = &mut next => {
+                match answer {
+                    Ok(answer) => (activity, heard, failure) = (answer, Instant::now(), None),
+                    Err(error) => failure = Some(error),
+                }
+                next.set(after(OFTEN, wanted));
+            }
+            () = tokio::time::sleep(view::STALE_AFTER) => {}
+            event = terminal.next() => {
+                match event? {
+                    Event::End | Event::Key(b'q' | b'Q') => return Ok(()),
+                    Event::Key(b'i') => wanted.sort = VolumeOrder::Iops,
+                    Event::Key(b'b') => wanted.sort = VolumeOrder::Bandwidth,
+                    Event::Key(b'l') => wanted.sort = VolumeOrder::Latency,
+                    Event::Key(b's') => wanted.sort_disks = DiskOrder::Sync,
+                    Event::Key(b'u') => wanted.sort_disks = DiskOrder::Used,
+                    Event::Key(_) => continue,
+                    Event::Redraw => {}
+                }
+                next.set(after(Duration::ZERO, wanted));
+            }
+        }
+    }
+}
+
+/// Asks for one round, with `room` volumes unless the user has set a limit.
+async fn ask(mds: &MdsClient, wanted: Top, room: u16) -> anyhow::Result<Activity> {
+    let mut activity = mds.activity(wanted.sort, wanted.limit.unwrap_or(room)).await?;
+    rank(&mut activity.disks, wanted.sort_disks);
+    Ok(activity)
+}
+
+fn rank(disks: &mut [Disk], order: DiskOrder) {
+    let figure = |disk: &Disk| match order {
+        DiskOrder::Sync => disk.sync_us.unwrap_or(0) as f64,
+        DiskOrder::Used => disk.fullness().unwrap_or(0.0),
+    };
+    disks.sort_by(|a, b| a.up.cmp(&b.up).then(figure(b).total_cmp(&figure(a))));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disks_are_ranked_by_time_or_by_share_after_those_that_are_down() {
+        let disks = [(1, true, Some(10), 9, 10), (2, true, Some(99), 50, 100), (3, false, None, 0, 0)];
+        let mut disks = disks.map(|(id, up, sync_us, used_bytes, capacity_bytes)| Disk {
+            id,
+            up,
+            sync_us,
+            used_bytes,
+            capacity_bytes,
+            ..Disk::default()
+        });
+        for (order, ids) in [(DiskOrder::Sync, [3, 2, 1]), (DiskOrder::Used, [3, 1, 2])] {
+            rank(&mut disks, order);
+            assert_eq!(disks.each_ref().map(|disk| disk.id), ids);
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! `spline volume ls`
+//!
+//! Called by [`super::run`]. People see each page when it arrives. Programs get one array, or nothing if a page fails.
+
+use crate::mds::{MdsClient, Volume};
+use crate::ui::output::{Output, table, write_part};
+use spline_types::ByteSize;
+
+const TITLES: [&str; 8] =
+    ["name", "size", "stored", "block", "on-unavailable", "open by", "snapshots", "parent"];
+/// Columns that are aligned to the right.
+const RIGHT: [usize; 4] = [1, 2, 3, 6];
+
+pub(super) async fn run(client: &MdsClient, output: Output) -> anyhow::Result<()> {
+    if output.json {
+        return output.print(&client.list().await?, |_| String::new());
+    }
+    let (mut pages, mut next) = (Pages::default(), Some(String::new()));
+    while let Some(after) = next {
+        let (volumes, more) = client.page(after).await?;
+        let is_read = write_part(pages.text(&volumes).as_bytes())?;
+        next = more.filter(|_| is_read);
+    }
+    Ok(())
+}
+
+/// One table in several parts. Its columns never become narrower.
+#[derive(Default)]
+pub(super) struct Pages {
+    widths: [usize; TITLES.len()],
+    has_begun: bool,
+}
+
+impl Pages {
+    /// The next part.
+    pub(super) fn text(&mut self, volumes: &[Volume]) -> String {
+        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        if volumes.is_empty() && !has_begun {
+            return "no volumes; create one with: spline volume create NAME SIZE\n".into();
+        }
+        let rows: Vec<_> = volumes.iter().map(row).collect();
+        let titles: [String; TITLES.len()] = std::array::from_fn(|at| {
+            let width = rows.iter().map(|row| row[at].chars().count()).fold(self.widths[at], usize::max);
+            self.widths[at] = width;
+            let title = TITLES[at];
+            if RIGHT.contains(&at) { format!("{title:>width$}") } else { format!("{title:width$}") }
+        });
+        let text = table(&titles.each_ref().map(String::as_str), &RIGHT, rows);
+        text.split_inclusive('\n').skip(has_begun.into()).collect()
+    }
+}
+
+fn row(volume: &Volume) -> Vec<String> {
+    vec![
+        volume.name.clone(),
+        ByteSize(volume.size_bytes).to_string(),
+        ByteSize(volume.bytes_stored).to_string(),
+        volume.block_size.to_string(),
+        volume.on_unavailable.clone(),
+        volume.session.as_ref().map_or_else(|| "-".into(), |session| session.gateway.clone()),
+        volume.snapshots.to_string(),
+        if volume.parent.is_empty() { "-".into() } else { volume.parent.clone() },
+    ]
+}

@@ -1,0 +1,384 @@
+//! Starts, lists and stops exports: the part that is the same for NBD and for virtual machines.
+//!
+//! Called by `nbd`, `vhost` and [`managed`]. Must not know NBD, vhost-user or nebd's flags.
+
+pub mod clients;
+pub mod managed;
+pub mod nbd_client;
+pub mod nebd;
+pub(crate) mod systemd;
+pub mod take_over;
+mod unit;
+
+use crate::args;
+use crate::ui::output::table;
+use anyhow::{Context, bail, ensure};
+use nbd_client::{NbdAddress, NbdClient};
+use nebd::files::{self, VOLUME_BYTES_MAX};
+use nebd::status::{self, ExportStatus, Kind};
+use nebd::{LOOK_EVERY, Listen, NebdSpec, Reach};
+use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, flock};
+use serde::Serialize;
+use spline_process::signals::Stop;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Longest wait for an export to serve. A gateway that takes over the session of a dead one must wait for its lease (10 s).
+pub const SERVE_LIMIT: Duration = Duration::from_secs(20);
+/// Longest wait for a nebd to answer its running requests and exit, before it is killed.
+const STOP_LIMIT: Duration = Duration::from_secs(10);
+/// Longest wait for the greeting of an existing export.
+const GREET_LIMIT: Duration = Duration::from_secs(5);
+
+/// An export that was stopped.
+#[derive(Serialize)]
+pub struct Removed {
+    volume: String,
+    pid: u32,
+    /// Clients that were connected.
+    clients: usize,
+}
+
+impl Removed {
+    /// The result as text.
+    pub fn line(&self) -> String {
+        let clients = if self.clients == 0 { String::new() } else { format!(" clients={}", self.clients) };
+        format!("export removed: volume={} pid={}{clients}\n", self.volume, self.pid)
+    }
+}
+
+/// Makes the export of a snapshot read-only, which it need not be told.
+pub fn as_served(wanted: args::Export) -> args::Export {
+    match crate::flags::value::snapshot(&wanted.volume) {
+        Ok(_) => args::Export { read_only: true, shared: false, ..wanted },
+        Err(_) => wanted,
+    }
+}
+
+/// The directory of the sockets, logs and status files.
+fn dir(wanted: &args::Export) -> anyhow::Result<PathBuf> {
+    Ok(std::path::absolute(&wanted.runtime_dir)?.join("nebd"))
+}
+
+/// The volume's export, which may have died with its nebd. A new one must then use the same place, because guests look for it there.
+///
+/// # Errors
+/// As [`serving`].
+pub fn known(kind: Kind, wanted: &args::Export) -> anyhow::Result<Option<ExportStatus>> {
+    if let Some(found) = serving(kind, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)? {
+        return Ok(Some(found));
+    }
+    let mut exports = status::read_all(&wanted.runtime_dir, kind)?.into_iter();
+    Ok(exports.find(|export| export.volume == wanted.volume))
+}
+
+/// The default address of a volume's NBD export: that of its current or last export, or else a socket in the runtime directory.
+///
+/// # Errors
+/// If the working directory is unknown, the path is too long for a socket, or an existing export does not begin to serve.
+pub fn default_nbd(wanted: &args::Export) -> anyhow::Result<NbdAddress> {
+    let there = known(Kind::Nbd, wanted)?.and_then(|export| export.nbd_addresses().next());
+    there.map_or_else(|| default_socket(wanted, Kind::Nbd).map(NbdAddress::Unix), Ok)
+}
+
+/// As [`default_nbd`], for a vhost-user-blk device. `known` is its current or last export.
+///
+/// # Errors
+/// As there.
+pub fn default_vhost(wanted: &args::Export, known: Option<&ExportStatus>) -> anyhow::Result<PathBuf> {
+    let there = known.and_then(|export| export.sockets.first().map(PathBuf::from));
+    there.map_or_else(|| default_socket(wanted, Kind::Vhost), Ok)
+}
+
+pub(crate) fn default_socket(wanted: &args::Export, kind: Kind) -> anyhow::Result<PathBuf> {
+    files::socket(&dir(wanted)?, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?)
+}
+
+/// The settings of an export's process. A reader needs no turn, so it ignores `migrate`.
+///
+/// # Errors
+/// If the working directory is unknown, or the status files can not be read.
+pub fn spec(wanted: args::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
+    let wanted = as_served(wanted);
+    let (dir, kind) = (dir(&wanted)?, listen.kind());
+    Ok(NebdSpec {
+        log: files::log(&dir, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?),
+        volume: wanted.volume,
+        gateway: std::path::absolute(wanted.gateway)?,
+        listen,
+        read_only: wanted.read_only,
+        shared: wanted.shared,
+        force: wanted.force,
+        migrate: migrate && !wanted.read_only,
+        user: wanted.user,
+        metrics: wanted.metrics_listen,
+        runtime_dir: std::path::absolute(wanted.runtime_dir)?,
+    })
+}
+
+/// Starts a nebd process that listens as `listen` says, and waits until it serves. If the volume is exported in the same way already,
+/// nothing is started. Returns the settings, with the port that was chosen, and the export.
+///
+/// # Errors
+/// Why the volume is not served, or how an existing export differs.
+pub fn start(
+    wanted: args::Export,
+    listen: Listen,
+    migrate: bool,
+) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+    start_within(spec(wanted, listen, migrate)?, Reach::ThisHost)
+}
+
+/// As [`start`], for an export that other hosts may be allowed to reach.
+///
+/// # Errors
+/// As there.
+pub fn start_within(spec: NebdSpec, reach: Reach) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+    let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
+        Some(found) => same(found, &spec)?,
+        None => start_anew(&spec, reach)?,
+    };
+    let tcp = export.nbd_addresses().find(|address| matches!(address, NbdAddress::Tcp(_)));
+    let listen = match (spec.listen, tcp) {
+        // The chosen port replaces port 0.
+        (Listen::Nbd(NbdAddress::Tcp(asked)), Some(address)) if asked.port() == 0 => Listen::Nbd(address),
+        (listen, _) => listen,
+    };
+    Ok((NebdSpec { listen, ..spec }, export))
+}
+
+fn start_anew(spec: &NebdSpec, reach: Reach) -> anyhow::Result<ExportStatus> {
+    ensure!(
+        spec.volume.len() <= VOLUME_BYTES_MAX,
+        "name is too long for the files of an export, choose a shorter one with spline volume rename: bytes={} \
+         limit={VOLUME_BYTES_MAX}",
+        spec.volume.len()
+    );
+    let dir = spec.runtime_dir.join("nebd");
+    std::fs::create_dir_all(&dir).with_context(|| {
+        format!("can not create the directory, choose another with --runtime-dir: path={}", dir.display())
+    })?;
+    if spec.user.is_none()
+        && let Err(error) = UnixStream::connect(&spec.gateway)
+        && error.kind() == ErrorKind::PermissionDenied
+    {
+        bail!(
+            "no permission to use the gateway's socket, join its group or use sudo: gateway={}",
+            spec.gateway.display()
+        );
+    }
+    let _turn = turn(spec)?;
+    if let Some(found) = serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
+        return same(found, spec);
+    }
+    // Without this, an interrupted command could leave a process that nobody knows of.
+    let signals = Stop::install().context("can not handle SIGTERM and SIGINT")?.into_socket()?;
+    let is_given_up = || (&signals).read(&mut [0]).is_ok();
+    let mut started = spec.spawn(reach)?;
+    let served = spec.wait_until_serving(&mut started, SERVE_LIMIT, is_given_up);
+    if served.is_err() {
+        let child = &mut started.child;
+        let _ = nebd::stop(child.id(), STOP_LIMIT, || !matches!(child.try_wait(), Ok(None)));
+        let _ = started.child.wait();
+    }
+    served
+}
+
+/// Waits until no other command is starting this export. The lock is on the export's log, and ends with the returned file.
+fn turn(spec: &NebdSpec) -> anyhow::Result<File> {
+    let (deadline, log) = (Instant::now() + SERVE_LIMIT, spec.open_log()?);
+    while flock(&log, FlockOperation::NonBlockingLockExclusive).is_err() {
+        ensure!(
+            Instant::now() < deadline,
+            "another command is still starting this export, try again when it has ended: volume={} log={}",
+            spec.volume,
+            spec.log.display()
+        );
+        std::thread::sleep(LOOK_EVERY);
+    }
+    Ok(log)
+}
+
+/// Checks that an existing export is what the command asks for.
+fn same(found: ExportStatus, wanted: &NebdSpec) -> anyhow::Result<ExportStatus> {
+    let volume = &wanted.volume;
+    let listens = match &wanted.listen {
+        Listen::Nbd(NbdAddress::Tcp(asked)) if asked.port() == 0 => {
+            let is_alike = |at: SocketAddr| at.ip() == asked.ip() || asked.ip().is_loopback();
+            found.nbd_addresses().any(|address| matches!(address, NbdAddress::Tcp(at) if is_alike(at)))
+        }
+        Listen::Nbd(asked) => found.nbd_addresses().any(|address| address == *asked),
+        Listen::Vhost(device) => found.listens_at(&device.socket),
+        Listen::Device(device) => found.sockets.contains(&device.to_string()),
+    };
+    let read_only = match (found.read_only, &wanted.listen) {
+        (Some(read_only), _) => read_only,
+        (None, Listen::Nbd(address)) if listens => {
+            NbdClient::connect(address, "", GREET_LIMIT)?.is_read_only()
+        }
+        (None, _) => wanted.read_only,
+    };
+    let metrics = match (wanted.metrics, found.metrics) {
+        (Some(asked), Some(address)) => asked == address || asked.port() == 0,
+        (asked, _) => asked.is_none(),
+    };
+    let device = match &wanted.listen {
+        Listen::Nbd(_) | Listen::Device(_) => true,
+        Listen::Vhost(device) => {
+            found.queues.is_none_or(|queues| queues >= device.queues)
+                && (device.serial.is_none() || device.serial == found.serial)
+        }
+    };
+    let differs = [
+        (!listens, "at another address"),
+        (read_only && !wanted.read_only, "for reading only"),
+        (!read_only && wanted.read_only, "for writing too"),
+        (!metrics, "without these metrics"),
+        (!device, "with other queues or another serial"),
+        (wanted.migrate && !found.waits(), "and does not wait for a migration"),
+        (wanted.force, "and --force is only for a new export"),
+    ];
+    if let Some((_, how)) = differs.into_iter().find(|(differs, _)| *differs) {
+        bail!(
+            "volume is exported already, {how}; stop that export first with spline {} {}: volume={volume} at={} pid={}",
+            found.kind.command(),
+            if found.kind == Kind::Device { "unmap" } else { "rm" },
+            found.sockets.join(" "),
+            found.pid
+        );
+    }
+    Ok(found)
+}
+
+/// Returns the export of `volume`, if a process serves it. One that is just starting has until `limit`.
+///
+/// # Errors
+/// If it does not serve by then, or the status files can not be read.
+pub fn serving(
+    kind: Kind,
+    volume: &str,
+    runtime_dir: &Path,
+    limit: Duration,
+) -> anyhow::Result<Option<ExportStatus>> {
+    let deadline = Instant::now() + limit;
+    loop {
+        // Checked before the files are read, so that an export that begins to serve in between is found there.
+        let is_starting = status::is_starting(runtime_dir, kind, volume);
+        let mut exports = status::read_all(runtime_dir, kind)?.into_iter();
+        let found = exports.find(|export| export.alive && export.volume == volume);
+        if found.is_some() || !is_starting {
+            return Ok(found);
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "volume is exported already, but its nebd does not serve yet; check that its gateway runs: volume={volume} waited={}s",
+            limit.as_secs()
+        );
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+/// Returns the export of `volume`.
+///
+/// # Errors
+/// If there is none, or the status files can not be read.
+pub fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<ExportStatus> {
+    let found = status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume);
+    ensure!(
+        found.is_some() || !status::is_starting(runtime_dir, kind, volume),
+        "export is just starting, try again once it serves: volume={volume}"
+    );
+    found.with_context(|| {
+        format!(
+            "not exported here, see spline {} ls: volume={volume} runtime_dir={}",
+            kind.command(),
+            runtime_dir.display()
+        )
+    })
+}
+
+/// Stops the process of an export, even if clients use it. Acknowledged writes are kept.
+///
+/// # Errors
+/// If there is none, it has other exports too, or it can not be stopped.
+pub fn remove(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Removed> {
+    let export = find(kind, volume, runtime_dir)?;
+    let (pid, mut clients) = (export.pid, 0);
+    if export.alive {
+        let mut exports = status::read_every(runtime_dir)?.into_iter();
+        let shared = exports.find(|other| other.pid == pid && other.file != export.file);
+        ensure!(
+            shared.is_none(),
+            "the export's process has other exports too, stop the process yourself: pid={pid} other={}",
+            shared.map(|other| other.volume).unwrap_or_default()
+        );
+        ensure!(
+            status::names_its_holder(&export),
+            "the status file names a process that does not hold it, find its nebd with lslocks and stop that: pid={pid} path={}",
+            export.file.display()
+        );
+        clients = clients::count(&export);
+        nebd::stop(pid, STOP_LIMIT, || !nebd::is_alive(pid))
+            .with_context(|| format!("can not stop nebd: pid={pid}"))?;
+    }
+    if !export.alive {
+        export.unix_sockets().for_each(|socket| forget_socket(&socket));
+    }
+    status::forget(&export)
+        .with_context(|| format!("can not remove the status file: path={}", export.file.display()))?;
+    status::forget_turn(runtime_dir, kind, volume)?;
+    Ok(Removed { volume: volume.to_owned(), pid, clients })
+}
+
+/// Removes the socket of a killed nebd, unless somebody listens there again. It does no harm if it stays.
+fn forget_socket(path: &Path) {
+    // A nebd has chosen the path. The directory is opened once, so that it is the same for the check and the removal.
+    if let (Some(dir), Some(name)) = (path.parent(), path.file_name())
+        && let Ok(dir) = rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+        && let Ok(found) = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)
+        && FileType::from_raw_mode(found.st_mode) == FileType::Socket
+        && let Err(error) = UnixStream::connect(path)
+        && error.kind() == ErrorKind::ConnectionRefused
+    {
+        let _ = rustix::fs::unlinkat(&dir, name, AtFlags::empty());
+    }
+}
+
+/// The exports as a table.
+pub fn list(found: &[ExportStatus], runtime_dir: &Path) -> String {
+    if found.is_empty() {
+        return format!("no exports: runtime_dir={}\n", runtime_dir.display());
+    }
+    // Most exports have no metrics page of their own.
+    let with_metrics = found.iter().any(|export| export.metrics.is_some());
+    let mut header = vec!["volume", "pid", "state", "sockets", "version"];
+    // The turn matters only around a migration.
+    let with_turn = found.iter().any(|export| export.waits() || export.is_lost());
+    header.extend(with_turn.then_some("turn"));
+    header.extend(with_metrics.then_some("metrics"));
+    table(
+        &header,
+        &[1],
+        found.iter().map(|export| {
+            let sockets = export.sockets.join(" ");
+            let mut row = vec![
+                export.volume.clone(),
+                export.pid.to_string(),
+                export.state.clone(),
+                sockets,
+                export.version.clone(),
+            ];
+            row.extend(with_turn.then(|| export.turn.clone().unwrap_or_else(|| "-".into())));
+            let metrics = export.metrics.map(|address| format!("http://{address}/metrics"));
+            row.extend(with_metrics.then(|| metrics.unwrap_or_else(|| "-".into())));
+            row
+        }),
+    )
+}
+
+#[cfg(test)]
+mod tests;

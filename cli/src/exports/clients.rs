@@ -1,0 +1,114 @@
+//! Counts the clients of an export: the connections to its sockets that the kernel lists.
+//!
+//! Called before an export is stopped. Pure, except that it reads files in `/proc/net`. Must not know what clients do.
+
+use crate::exports::nbd_client::NbdAddress;
+use crate::exports::nebd::status::{ExportStatus, Kind};
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// State of a connected unix socket in `/proc/net/unix`.
+const UNIX_CONNECTED: &str = "03";
+/// State of a connected socket in `/proc/net/tcp` (`TCP_ESTABLISHED`).
+const TCP_CONNECTED: &str = "01";
+
+/// Clients that are connected to `export` now.
+pub fn count(export: &ExportStatus) -> usize {
+    // The names of other programs' sockets may hold any bytes.
+    let read = |name| {
+        String::from_utf8_lossy(&std::fs::read(Path::new("/proc/net").join(name)).unwrap_or_default())
+            .into_owned()
+    };
+    let addresses: Vec<NbdAddress> = match export.kind {
+        Kind::Nbd => export.nbd_addresses().collect(),
+        // The kernel's, which is no client that could notice.
+        Kind::Device => Vec::new(),
+        Kind::Vhost => export.sockets.iter().map(|path| NbdAddress::Unix(path.into())).collect(),
+    };
+    let counts = addresses.iter().map(|address| match address {
+        NbdAddress::Unix(path) => unix(&read("unix"), path),
+        NbdAddress::Tcp(address) if address.is_ipv4() => tcp(&read("tcp"), *address),
+        NbdAddress::Tcp(address) => tcp(&read("tcp6"), *address),
+    });
+    counts.sum()
+}
+
+/// Connections in `/proc/net/unix` that were accepted at `path`.
+fn unix(table: &str, path: &Path) -> usize {
+    let path = path.to_string_lossy();
+    // "number: references protocol flags type state inode path", and a path may hold blanks.
+    let is_connected = |line: &&str| {
+        line.split_whitespace().nth(5) == Some(UNIX_CONNECTED) && line.ends_with(&format!(" {path}"))
+    };
+    table.lines().filter(is_connected).count()
+}
+
+/// Connections in `/proc/net/tcp` or `/proc/net/tcp6` that were accepted at `address`.
+fn tcp(table: &str, address: SocketAddr) -> usize {
+    // A listener on all addresses accepts each connection at one of them.
+    let local = if address.ip().is_unspecified() {
+        format!(":{:04X}", address.port())
+    } else {
+        in_hexadecimal(address)
+    };
+    let is_connected = |line: &&str| {
+        let mut fields = line.split_whitespace().skip(1);
+        fields.next().is_some_and(|at| at.ends_with(&local)) && fields.nth(1) == Some(TCP_CONNECTED)
+    };
+    table.lines().filter(is_connected).count()
+}
+
+/// An address as the kernel writes it: words of four bytes, each in this machine's byte order.
+fn in_hexadecimal(address: SocketAddr) -> String {
+    let word = |bytes: &[u8]| bytes.iter().rev().map(|byte| format!("{byte:02X}")).collect::<String>();
+    let words = |bytes: &[u8]| match cfg!(target_endian = "little") {
+        true => bytes.chunks(4).map(word).collect::<String>(),
+        false => bytes.iter().map(|byte| format!("{byte:02X}")).collect(),
+    };
+    let ip = match address {
+        SocketAddr::V4(address) => words(&address.ip().octets()),
+        SocketAddr::V6(address) => words(&address.ip().octets()),
+    };
+    format!("{ip}:{:04X}", address.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::ffi::OsStr;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::unix::ffi::OsStrExt;
+    use std::os::unix::net::{UnixListener, UnixStream};
+
+    fn export(kind: Kind, socket: String) -> ExportStatus {
+        let text =
+            serde_json::json!({ "kind": kind, "pid": 1, "volume": "a", "sockets": [socket], "version": "1" });
+        serde_json::from_value(text).expect("a status")
+    }
+
+    #[test]
+    fn those_who_are_connected_are_counted() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = dir.path().join("a b.sock");
+        let listener = UnixListener::bind(&path).expect("binds");
+        let nbd = export(Kind::Nbd, NbdAddress::Unix(path.clone()).uri(""));
+        let device = export(Kind::Vhost, path.display().to_string());
+        assert_eq!((count(&nbd), count(&device)), (0, 0), "it only listens");
+        let _client = UnixStream::connect(&path).expect("connects");
+        let _accepted = listener.accept().expect("accepts");
+        assert_eq!((count(&nbd), count(&device)), (1, 1));
+        let other = UnixListener::bind(dir.path().join(OsStr::from_bytes(b"caf\xe9"))).expect("binds");
+        assert_eq!(count(&nbd), 1, "the name of another socket is not UTF-8");
+        drop(other);
+        for any in ["127.0.0.1:0", "[::1]:0"] {
+            // A machine may have no IPv6.
+            let Ok(listener) = TcpListener::bind(any) else { continue };
+            let address = listener.local_addr().expect("an address");
+            let nbd = export(Kind::Nbd, NbdAddress::Tcp(address).uri(""));
+            assert_eq!(count(&nbd), 0, "{any}");
+            let _client = TcpStream::connect(address).expect("connects");
+            let _accepted = listener.accept().expect("accepts");
+            assert_eq!(count(&nbd), 1, "{any}");
+        }
+    }
+}

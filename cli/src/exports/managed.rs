@@ -1,0 +1,194 @@
+//! Starts and stops the export of a guest, whatever an earlier guest or migration has left.
+//!
+//! Called by `spline export` and by libvirt's hook. Invariant: an export with clients is never replaced. They would reconnect, and a guest
+//! that has lost its volume would write to it again. Must not know: libvirt, the names of units.
+
+use super::unit::{self, Unit};
+use super::{SERVE_LIMIT, clients};
+use crate::exports::nebd::status::{self, ExportStatus, Kind};
+use crate::exports::nebd::{LOOK_EVERY, NebdSpec, Reach, files};
+use crate::ui::exit::Refused;
+use anyhow::{Context, bail};
+use serde::Serialize;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Longest wait for the connections of a guest that has just ended to be closed.
+const LEAVE_LIMIT: Duration = Duration::from_secs(2);
+
+/// What the caller knows of the guest for which it starts an export.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Guest {
+    /// It may be a client already.
+    MayRun,
+    /// It does not run yet, so any client is somebody else.
+    New,
+}
+
+/// An export that serves.
+#[derive(Debug, Serialize)]
+pub struct Running {
+    #[serde(flatten)]
+    export: ExportStatus,
+    /// False if it was there before.
+    started: bool,
+    /// Its service of systemd.
+    unit: Option<String>,
+}
+
+/// What becomes of an existing export.
+#[derive(PartialEq, Eq, Debug)]
+enum Fate {
+    Keep,
+    Replace,
+    Refuse(&'static str),
+}
+
+fn fate(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) -> Fate {
+    let is_stale = !found.alive || found.is_lost() || found.waits();
+    match has_clients {
+        // The source of the last migration may not know yet that it has lost the volume.
+        false if is_stale || migrate => Fate::Replace,
+        false => Fate::Keep,
+        true if found.is_lost() => Fate::Refuse("export has lost its volume but still has a client"),
+        true if (migrate && !found.waits()) || (guest == Guest::New && found.read_only != Some(true)) => {
+            Fate::Refuse("a client uses the volume on this host already")
+        }
+        true => Fate::Keep,
+    }
+}
+
+/// Makes sure that the volume is exported as `spec` says.
+///
+/// # Errors
+/// Why it is not served, or why an existing export is in the way.
+pub fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<Running> {
+    let (kind, volume, runtime_dir) = (spec.listen.kind(), &*spec.volume, &*spec.runtime_dir);
+    let _lock = lock(volume, runtime_dir)?;
+    let running = |export, started| Running {
+        export,
+        started,
+        unit: Unit::started(kind, volume, runtime_dir).map(|unit| unit.name()),
+    };
+    if let Some(found) = found(kind, volume, runtime_dir)? {
+        match fate(&found, clients::count(&found) > 0, spec.migrate, guest) {
+            Fate::Keep => {
+                let export =
+                    super::same(found, spec).map_err(|error| Refused::Differs(format!("{error:#}")))?;
+                return Ok(running(export, false));
+            }
+            Fate::Refuse(why) => bail!(Refused::InUse(format!(
+                "{why}, end that client first: volume={volume} pid={}",
+                found.pid
+            ))),
+            Fate::Replace => {}
+        }
+    }
+    end(kind, volume, runtime_dir)?;
+    let served = match Unit::installed(kind, volume, runtime_dir) {
+        Some(unit) => unit.start(spec),
+        None => super::start_anew(spec, Reach::ThisHost),
+    };
+    if served.is_err() {
+        end(kind, volume, runtime_dir)?;
+    }
+    Ok(running(served?, true))
+}
+
+/// Makes sure that the volume is not exported in this way. Returns whether it was.
+///
+/// # Errors
+/// If it has clients and `force` is not set, or it can not be stopped.
+pub fn stop(kind: Kind, volume: &str, runtime_dir: &Path, force: bool) -> anyhow::Result<bool> {
+    let _lock = lock(volume, runtime_dir)?;
+    if let Some(found) = found(kind, volume, runtime_dir)?.filter(|_| !force) {
+        let deadline = Instant::now() + LEAVE_LIMIT;
+        while let clients @ 1.. = clients::count(&found) {
+            if Instant::now() >= deadline {
+                bail!(Refused::InUse(format!(
+                    "export has clients, end them first or use --force: volume={volume} clients={clients}"
+                )));
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
+    }
+    end(kind, volume, runtime_dir)
+}
+
+/// Also removes the files of a dead nebd, from which the next one would continue an old migration.
+fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
+    let had_unit = Unit::started(kind, volume, runtime_dir).map(|unit| unit.stop()).transpose()?.is_some();
+    super::serving(kind, volume, runtime_dir, SERVE_LIMIT)?;
+    let is_left = found(kind, volume, runtime_dir)?.is_some();
+    if is_left {
+        super::remove(kind, volume, runtime_dir)?;
+    }
+    status::forget_turn(runtime_dir, kind, volume)?;
+    Ok(had_unit || is_left)
+}
+
+/// The export, also if it is dead.
+///
+/// # Errors
+/// If the status files can not be read.
+pub fn found(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<Option<ExportStatus>> {
+    Ok(status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume))
+}
+
+/// Creates the directory for locks and notes of these commands. On an installed host it belongs to root, unlike the runtime directory.
+///
+/// # Errors
+/// If this user may not.
+pub fn own_dir(runtime_dir: &Path) -> anyhow::Result<PathBuf> {
+    let dir = if unit::is_for(runtime_dir) { unit::DIR.into() } else { runtime_dir.join("export") };
+    std::fs::create_dir_all(&dir)
+        .with_context(|| format!("can not create the directory, use sudo: path={}", dir.display()))?;
+    Ok(dir)
+}
+
+/// Waits until no other command starts or stops an export of the volume. Each step of those has a time limit.
+fn lock(volume: &str, runtime_dir: &Path) -> anyhow::Result<File> {
+    let path = own_dir(runtime_dir)?.join(files::plain(volume) + ".lock");
+    let file = File::options().create(true).append(true).mode(0o600).open(&path);
+    let file = file.with_context(|| format!("can not lock the export, use sudo: path={}", path.display()))?;
+    rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive)?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_left_is_replaced_unless_it_has_clients() {
+        // Without clients: ordinary, migrate. With clients: ordinary, migrate, for a new guest.
+        let cases = [
+            (false, false, Guest::New),
+            (false, true, Guest::New),
+            (true, false, Guest::MayRun),
+            (true, true, Guest::MayRun),
+            (true, false, Guest::New),
+        ];
+        for (turn, read_only, wanted) in [
+            ("serving", false, "keep replace keep refuse refuse"),
+            ("serving", true, "keep replace keep refuse keep"),
+            ("waiting", false, "replace replace keep keep refuse"),
+            ("lost", false, "replace replace refuse refuse refuse"),
+        ] {
+            let mut status =
+                serde_json::json!({"kind": "nbd", "pid": 1, "volume": "a", "sockets": [], "version": "1"});
+            (status["turn"], status["read_only"]) = (turn.into(), read_only.into());
+            let dead: ExportStatus = serde_json::from_value(status).expect("a status");
+            assert_eq!(fate(&dead, false, false, Guest::New), Fate::Replace);
+            let found = ExportStatus { alive: true, ..dead };
+            let fates = cases.map(|(clients, migrate, guest)| match fate(&found, clients, migrate, guest) {
+                Fate::Keep => "keep",
+                Fate::Replace => "replace",
+                Fate::Refuse(_) => "refuse",
+            });
+            assert_eq!(fates.join(" "), wanted, "{turn}");
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Starting `spline-nebd` as a process of its own, and waiting until it serves.
+//!
+//! Called by `exports` and by `dev`. Knows: nebd's flags, its [`status`] files and its log. Must not know: links, sessions, the
+//! cluster.
+
+pub mod detached;
+pub mod files;
+pub mod last_error;
+pub mod status;
+
+use crate::exports::nbd_client::NbdAddress;
+use anyhow::{Context, bail};
+use rustix::fs::{Mode, OFlags};
+use spline_nbd_device::Device;
+use spline_process::listening::is_listened_on;
+use status::{ExportStatus, Kind};
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Time between two checks of a starting nebd.
+pub const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Everybody may read a nebd's log, like its status file.
+const LOG_MODE: u32 = 0o644;
+
+/// What one nebd process serves, and where.
+#[derive(Clone, Debug)]
+pub struct NebdSpec {
+    /// The volume; also the export's name.
+    pub volume: String,
+    /// Link socket of the gateway.
+    pub gateway: PathBuf,
+    /// How clients connect.
+    pub listen: Listen,
+    /// Refuse writes.
+    pub read_only: bool,
+    /// Others may write as well.
+    pub shared: bool,
+    /// Take the volume from another gateway.
+    pub force: bool,
+    /// Wait for the volume, as the destination of a migration.
+    pub migrate: bool,
+    /// The user as which the process runs.
+    pub user: Option<String>,
+    /// Address of the metrics page. Port 0 selects a free port.
+    pub metrics: Option<SocketAddr>,
+    /// Directory of the status files.
+    pub runtime_dir: PathBuf,
+    /// Path of the log.
+    pub log: PathBuf,
+}
+
+/// The clients of a nebd, and where they connect.
+#[derive(Clone, Debug)]
+pub enum Listen {
+    /// NBD clients.
+    Nbd(NbdAddress),
+    /// A virtual machine.
+    Vhost(VhostDevice),
+    /// This host's kernel.
+    Device(Device),
+}
+
+/// Where the user lets a nebd listen for plain NBD. nebd refuses any other address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reach {
+    /// Unix sockets and loopback.
+    ThisHost,
+    /// Any address.
+    Insecure,
+}
+
+/// A vhost-user-blk device.
+#[derive(Clone, Debug)]
+pub struct VhostDevice {
+    /// Where QEMU connects.
+    pub socket: PathBuf,
+    /// Queues that the guest may use.
+    pub queues: u16,
+    /// Threads that serve the queues; `None`: nebd decides.
+    pub threads: Option<u16>,
+    /// Its serial number; `None`: the volume's name.
+    pub serial: Option<String>,
+}
+
+impl Listen {
+    /// How guests see the volume.
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::Nbd(_) => Kind::Nbd,
+            Self::Vhost(_) => Kind::Vhost,
+            Self::Device(_) => Kind::Device,
+        }
+    }
+
+    fn flags(&self, command: &mut Command) {
+        match self {
+            Self::Nbd(NbdAddress::Unix(path)) => _ = command.arg("--listen-unix").arg(path),
+            Self::Nbd(NbdAddress::Tcp(address)) => _ = command.arg("--listen-tcp").arg(address.to_string()),
+            Self::Device(device) => _ = command.arg("--nbd-device").arg(device.to_string()),
+            Self::Vhost(device) => {
+                command.arg("--vhost-socket").arg(&device.socket);
+                command.arg("--vhost-queues").arg(device.queues.to_string());
+                if let Some(threads) = device.threads {
+                    command.arg("--vhost-threads").arg(threads.to_string());
+                }
+                if let Some(serial) = &device.serial {
+                    command.arg("--serial").arg(serial);
+                }
+            }
+        }
+    }
+}
+
+impl fmt::Display for Listen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Nbd(address) => address.fmt(f),
+            Self::Vhost(device) => write!(f, "{}", device.socket.display()),
+            Self::Device(device) => device.fmt(f),
+        }
+    }
+}
+
+/// A nebd that was started.
+#[derive(Debug)]
+pub struct Started {
+    /// The process.
+    pub child: Child,
+    /// Bytes that its log had before.
+    log_start: u64,
+}
+
+impl NebdSpec {
+    /// Opens the log; creates it if it does not exist.
+    ///
+    /// # Errors
+    /// If this user may not write to it.
+    pub fn open_log(&self) -> anyhow::Result<File> {
+        // Every nebd may write to the directory, so this follows no link and waits for no pipe.
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let log = rustix::fs::open(&self.log, flags | OFlags::CLOEXEC, Mode::from(LOG_MODE)).map(File::from);
+        log.with_context(|| format!("can not write the log of nebd: path={}", self.log.display()))
+    }
+
+    /// Starts the process, detached from this one, so that neither a Ctrl-C nor a lock held here affects the guest's disk.
+    ///
+    /// # Errors
+    /// If the binary is not found or can not be started.
+    pub fn spawn(&self, reach: Reach) -> anyhow::Result<Started> {
+        let binary = binary()?;
+        let log = self.open_log()?;
+        let log_start = log.metadata()?.len();
+        let mut command = Command::new(&binary);
+        command.arg("--volume").arg(&self.volume);
+        command.arg("--gateway-socket").arg(&self.gateway);
+        self.listen.flags(&mut command);
+        if reach == Reach::Insecure {
+            command.arg("--allow-insecure");
+        }
+        if self.read_only {
+            command.arg("--read-only");
+        }
+        if self.shared {
+            command.arg("--shared");
+        }
+        if self.force {
+            command.arg("--force");
+        }
+        if self.migrate {
+            command.arg("--migrate");
+        }
+        if let Some(user) = &self.user {
+            command.arg("--user").arg(user);
+        }
+        if let Some(address) = self.metrics {
+            command.arg("--metrics-listen").arg(address.to_string());
+        }
+        command.arg("--runtime-dir").arg(&self.runtime_dir);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        detached::detach(&mut command);
+        let child =
+            command.spawn().with_context(|| format!("can not start nebd: path={}", binary.display()))?;
+        Ok(Started { child, log_start })
+    }
+
+    /// Waits until the export serves, and returns its status. Gives up when the process ends, when `limit` has passed, or when
+    /// `is_given_up` returns true.
+    ///
+    /// # Errors
+    /// Why the export does not serve, in nebd's words.
+    pub fn wait_until_serving(
+        &self,
+        started: &mut Started,
+        limit: Duration,
+        is_given_up: impl Fn() -> bool,
+    ) -> anyhow::Result<ExportStatus> {
+        let deadline = Instant::now() + limit;
+        let (gateway, log) = (self.gateway.display(), self.log.display());
+        let last_words = || last_error::of(&self.log, started.log_start);
+        loop {
+            if let Some(status) = started.child.try_wait()? {
+                match last_words() {
+                    words if words.is_empty() => bail!("nebd ended at its start: {status} log={log}"),
+                    words => bail!("volume can not be exported: {words} gateway={gateway}"),
+                }
+            }
+            let mut exports = status::read_all(&self.runtime_dir, self.listen.kind())?.into_iter();
+            if let Some(found) = exports.find(|export| export.alive && export.pid == started.child.id()) {
+                return Ok(found);
+            }
+            if Instant::now() >= deadline {
+                // Only checked at the end, because the gateway may be starting at the same time as the export.
+                if let Ok(false) = is_listened_on(&self.gateway) {
+                    bail!(
+                        "no gateway listens there, start it or choose another socket with --gateway: gateway={gateway}"
+                    );
+                }
+                bail!("nebd does not serve yet: waited={}s {} log={log}", limit.as_secs(), last_words());
+            }
+            if is_given_up() {
+                bail!("interrupted before the export served, its process is stopped: volume={}", self.volume);
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    /// The export's address: an NBD URI, or the path of a socket.
+    pub fn place(&self) -> String {
+        match &self.listen {
+            Listen::Nbd(address) => address.uri(&self.volume),
+            Listen::Vhost(_) | Listen::Device(_) => self.listen.to_string(),
+        }
+    }
+}
+
+/// `spline-nebd` beside this binary, else in `PATH`.
+fn binary() -> anyhow::Result<PathBuf> {
+    const NAME: &str = "spline-nebd";
+    let own = std::env::current_exe().context("can not find the path of this program")?;
+    let beside = own.with_file_name(NAME);
+    if beside.is_file() {
+        return Ok(beside);
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    match std::env::split_paths(&path).map(|dir| dir.join(NAME)).find(|file| file.is_file()) {
+        // Made absolute, because nebd starts in another directory.
+        Some(found) => Ok(std::path::absolute(found)?),
+        None => bail!("{NAME} is neither beside this program nor in PATH: looked={}", beside.display()),
+    }
+}
+
+/// Whether the process with this id is running. A zombie is not.
+pub fn is_alive(pid: u32) -> bool {
+    let Some(process) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else {
+        return false;
+    };
+    // "id (name) state …", and a name may hold anything. The file may be hidden from this user.
+    let stat =
+        std::fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("stat")).unwrap_or_default();
+    let has_ended = stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['Z', 'X']));
+    !has_ended && rustix::process::test_kill_process(process) != Err(rustix::io::Errno::SRCH)
+}
+
+/// Asks a process to exit (SIGTERM), and kills it (SIGKILL) if it has not exited after `limit`.
+///
+/// # Errors
+/// If the process may not be signalled.
+pub fn stop(pid: u32, limit: Duration, mut ended: impl FnMut() -> bool) -> io::Result<()> {
+    let Some(target) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    let deadline = Instant::now() + limit;
+    rustix::process::kill_process(target, rustix::process::Signal::TERM)?;
+    while !ended() {
+        if Instant::now() >= deadline {
+            rustix::process::kill_process(target, rustix::process::Signal::KILL)?;
+            return Ok(());
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gateway_that_does_not_listen_is_named() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let spec = NebdSpec {
+            volume: "disk0".into(),
+            gateway: "/nowhere/gateway.sock".into(),
+            listen: Listen::Nbd(NbdAddress::Unix(dir.path().join("disk0.sock"))),
+            read_only: false,
+            shared: false,
+            force: false,
+            migrate: false,
+            user: None,
+            metrics: None,
+            runtime_dir: dir.path().into(),
+            log: dir.path().join("log"),
+        };
+        let child = Command::new("sleep").arg("60").spawn().expect("starts");
+        let mut started = Started { child, log_start: 0 };
+        let refused =
+            spec.wait_until_serving(&mut started, Duration::ZERO, || false).expect_err("no gateway");
+        started.child.kill().expect("ends");
+        started.child.wait().expect("ends");
+        assert!(refused.to_string().contains("no gateway listens there"), "{refused}");
+        assert!(refused.to_string().contains("gateway=/nowhere/gateway.sock"), "{refused}");
+    }
+
+    #[test]
+    fn life_is_told_from_death() {
+        assert!(is_alive(std::process::id()));
+        let mut child = Command::new("true").spawn().expect("starts");
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while is_alive(child.id()) {
+            assert!(Instant::now() < deadline, "one that ended and was not waited for counts as alive");
+            std::thread::yield_now();
+        }
+        child.wait().expect("ends");
+        assert!(!is_alive(child.id()));
+    }
+}

@@ -1,0 +1,285 @@
+//! Reads the status files of nebd processes, in `<runtime_dir>/nebd/`: `<name>.json`, `<name>.vhost.json` or `<name>.nbdev.json`.
+//!
+//! Called by `exports`, `nbd`, `vhost` and `dev`. The files are not trusted: one that can not be parsed is skipped with a warning. An
+//! empty one is skipped silently, because its export does not serve yet, or no longer.
+
+use crate::exports::nbd_client::NbdAddress;
+use anyhow::Context;
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::Read;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// Most bytes that are read of a status file: a hundred times its usual size.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+/// How often `/proc/locks` is searched. It skips lines if other locks end while it is read.
+const LOCK_SEARCHES: usize = 5;
+
+/// The kind of an export.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// NBD.
+    Nbd,
+    /// A vhost-user-blk device.
+    Vhost,
+    /// A block device of this host.
+    Device,
+}
+
+impl Kind {
+    /// The subcommand for this kind: `spline nbd`, `spline vhost`.
+    pub fn command(self) -> &'static str {
+        match self {
+            Self::Nbd | Self::Device => "nbd",
+            Self::Vhost => "vhost",
+        }
+    }
+}
+
+/// One export. Its process may have others.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ExportStatus {
+    /// The kind of the export.
+    pub kind: Kind,
+    /// Its process id.
+    pub pid: u32,
+    /// The volume it serves.
+    pub volume: String,
+    /// The export's name for NBD clients; they may also ask for none.
+    #[serde(default)]
+    pub export: String,
+    /// The export's addresses: NBD URIs, or the path of a vhost-user socket.
+    pub sockets: Vec<String>,
+    /// Most queues of a vhost-user-blk device.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u16>,
+    /// Serial number of a vhost-user-blk device.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
+    /// Writes are refused; `None` if an older nebd does not report this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<bool>,
+    /// Address of the metrics page of the export's process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
+    /// `serving`; `waiting` if clients wait for the gateway, which is stopped or does not answer; `failing` if another gateway has the
+    /// volume; `dead` if the process has died.
+    #[serde(default = "serving")]
+    pub state: String,
+    /// `waiting` on the destination of a migration, `serving`, or `lost`; `None` if an older nebd does not report this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub turn: Option<String>,
+    /// Its version.
+    pub version: String,
+    /// Whether the process is running, which then holds a lock on the file.
+    #[serde(default, skip_deserializing)]
+    pub alive: bool,
+    /// The path of the status file.
+    #[serde(skip)]
+    pub file: PathBuf,
+}
+
+impl ExportStatus {
+    /// Whether it is the destination of a migration, and has not taken over yet.
+    pub fn waits(&self) -> bool {
+        self.turn.as_deref() == Some("waiting")
+    }
+
+    /// Whether another gateway has taken its volume.
+    pub fn is_lost(&self) -> bool {
+        self.state == "failing" || self.turn.as_deref() == Some("lost")
+    }
+
+    /// Where NBD clients connect.
+    pub fn nbd_addresses(&self) -> impl Iterator<Item = NbdAddress> {
+        self.sockets.iter().filter_map(|uri| NbdAddress::of_uri(uri))
+    }
+
+    /// The unix sockets at which it listens.
+    pub fn unix_sockets(&self) -> impl Iterator<Item = PathBuf> {
+        self.sockets.iter().filter_map(|found| match self.kind {
+            Kind::Vhost => Some(PathBuf::from(found)),
+            Kind::Device => None,
+            Kind::Nbd => match NbdAddress::of_uri(found) {
+                Some(NbdAddress::Unix(path)) => Some(path),
+                _ => None,
+            },
+        })
+    }
+
+    /// Whether its clients connect to this unix socket.
+    pub fn listens_at(&self, socket: &Path) -> bool {
+        self.unix_sockets().any(|found| found == socket)
+    }
+}
+
+/// Reads the status files of all kinds.
+///
+/// # Errors
+/// As [`read_all`].
+pub fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
+    let kinds = [Kind::Nbd, Kind::Vhost, Kind::Device];
+    Ok(kinds
+        .map(|kind| read_all(runtime_dir, kind))
+        .into_iter()
+        .collect::<anyhow::Result<Vec<_>>>()?
+        .concat())
+}
+
+/// Reads all status files of a kind, sorted by volume name. If the directory does not exist, there are no exports.
+///
+/// # Errors
+/// If the directory exists but can not be read.
+pub fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStatus>> {
+    let dir = runtime_dir.join("nebd");
+    let entries = match std::fs::read_dir(&dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        result => result.with_context(|| format!("can not read status files: path={}", dir.display()))?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        if path.extension().is_none_or(|extension| extension != "json") {
+            continue;
+        }
+        // The file was removed in the meantime, because its nebd has ended.
+        let Ok(file) = open(&path) else { continue };
+        let text = std::io::read_to_string((&file).take(FILE_BYTES_MAX)).unwrap_or_default();
+        if text.is_empty() {
+            continue;
+        }
+        match serde_json::from_str::<ExportStatus>(&text) {
+            Ok(status) if status.kind != kind => {}
+            Ok(mut status) => {
+                status.alive = is_locked(&file);
+                if !status.alive {
+                    status.state = "dead".into();
+                }
+                found.push(ExportStatus { file: path, ..status });
+            }
+            Err(error) => tracing::warn!(path = %path.display(), %error, "status file is skipped"),
+        }
+    }
+    found.sort_by(|a, b| a.volume.cmp(&b.volume));
+    Ok(found)
+}
+
+/// The state of an older nebd, which does not report one.
+fn serving() -> String {
+    "serving".into()
+}
+
+/// The status file of an export.
+fn path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
+    // nebd uses the same names.
+    let ending = match kind {
+        Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => "+.json",
+        Kind::Nbd => ".json",
+        Kind::Vhost => ".vhost.json",
+        Kind::Device => ".nbdev.json",
+    };
+    runtime_dir.join("nebd").join(volume.replace('/', "+") + ending)
+}
+
+/// The file from which a nebd with `--migrate` continues the migration of one that has died.
+pub fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
+    path(runtime_dir, kind, volume).with_extension("turn")
+}
+
+/// Removes that file. No nebd may run for the export.
+///
+/// # Errors
+/// Those of the file system.
+pub fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
+    use std::io::ErrorKind::{InvalidFilename, NotFound};
+    let path = turn_path(runtime_dir, kind, volume);
+    match std::fs::remove_file(&path) {
+        Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => Ok(()),
+        outcome => {
+            outcome.with_context(|| format!("can not remove the turn of an export: path={}", path.display()))
+        }
+    }
+}
+
+/// Whether a nebd has locked the status file of an export that does not serve yet, because it waits for its gateway or for the volume.
+pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
+    open(&path(runtime_dir, kind, volume))
+        .is_ok_and(|file| file.metadata().is_ok_and(|status| status.len() == 0) && is_locked(&file))
+}
+
+/// Removes the status file of a killed nebd, unless another one uses it by now.
+///
+/// # Errors
+/// Those of the file system.
+pub fn forget(export: &ExportStatus) -> std::io::Result<()> {
+    let removed = match open(&export.file) {
+        Ok(file) if is_locked(&file) => Ok(()),
+        Ok(_) => std::fs::remove_file(&export.file),
+        Err(error) => Err(error),
+    };
+    removed.or_else(|error| if error.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Every nebd may write to the directory, so this follows no link and waits for no pipe.
+fn open(path: &Path) -> std::io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
+/// Whether the kernel confirms that the process which the file names has locked it. A block device's file names its keeper instead.
+pub fn names_its_holder(export: &ExportStatus) -> bool {
+    let Ok(file) = export.file.symlink_metadata() else { return false };
+    // Without the device, for which btrfs and overlayfs have two numbers.
+    let (pid, inode) = (export.pid.to_string(), format!(":{}", file.ino()));
+    let is_its_lock = |line: &str| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        matches!(fields[..], [_, "FLOCK", _, "WRITE", holder, at, ..] if holder == pid && at.ends_with(&inode))
+    };
+    (0..LOCK_SEARCHES)
+        .any(|_| std::fs::read_to_string("/proc/locks").is_ok_and(|locks| locks.lines().any(is_its_lock)))
+}
+
+/// Whether the nebd that wrote the file is running. Its process id is not enough, because ids are reused.
+fn is_locked(file: &File) -> bool {
+    flock(file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_living_and_dead_processes_are_read() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        assert_eq!(read_all(dir.path(), Kind::Nbd).expect("reads"), []);
+        let nebd = dir.path().join("nebd");
+        std::fs::create_dir(&nebd).expect("makes");
+        let write = |name: &str, text: &str| std::fs::write(nebd.join(name), text).expect("writes");
+        let file = |pid: u32, volume: &str| {
+            let more = r#""sockets":["/s"],"version":"1","more":1"#;
+            format!(r#"{{"kind":"nbd","pid":{pid},"volume":"{volume}",{more}}}"#)
+        };
+        write("b.json", &file(7, "b"));
+        let locked = File::open(nebd.join("b.json")).expect("opens");
+        flock(&locked, FlockOperation::NonBlockingLockExclusive).expect("locks");
+        write("a.json", &file(u32::MAX, "a"));
+        // The number belongs to another program by now.
+        write("d.json", &file(std::process::id(), "d"));
+        write("c.json", "{half");
+        write("c.log", "no status");
+        write("e.json", "");
+        write("a.vhost.json", &file(7, "a").replace("nbd", "vhost"));
+        let found = read_all(dir.path(), Kind::Nbd).expect("reads");
+        assert_eq!(
+            found.iter().map(|e| (e.volume.as_str(), e.alive)).collect::<Vec<_>>(),
+            [("a", false), ("b", true), ("d", false)]
+        );
+        assert_eq!(found.iter().map(|e| e.state.as_str()).collect::<Vec<_>>(), ["dead", "serving", "dead"]);
+        let devices = read_all(dir.path(), Kind::Vhost).expect("reads");
+        assert_eq!(devices.iter().map(|e| e.volume.as_str()).collect::<Vec<_>>(), ["a"]);
+    }
+}

@@ -1,0 +1,198 @@
+//! The content of a heartbeat: what a chunkserver reports, and what the metadata server orders in its answer.
+//!
+//! Made and read by [`super::Heartbeat`], sent by [`super::transport`]. Plain data. Must not know: generated types.
+
+use super::address_book::Place;
+use super::usage::Usage;
+use crate::replica::scrub::{Progress, Wanted};
+use spline_disk::DiskSpeed;
+use spline_raft::{Symptom, Thresholds};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
+use std::collections::HashSet;
+use std::time::Duration;
+
+/// What a chunkserver reports about itself.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Report {
+    /// This server.
+    pub id: ChunkserverId,
+    /// The uuid of its directory.
+    pub store_uuid: String,
+    /// Connections that it refused recently.
+    pub refusals: Vec<String>,
+    /// Its address.
+    pub address: String,
+    /// Its failure domain; empty means the one with which it registered.
+    pub zone: String,
+    /// Bytes that chunks may take.
+    pub capacity: u64,
+    /// Bytes that they take now.
+    pub used: u64,
+    /// Whether no more chunks fit.
+    pub full: bool,
+    /// Chunkservers that it tries to reach without success.
+    pub lost_peers: Vec<ChunkserverId>,
+    /// The cluster's level, as far as this server knows.
+    pub level: Level,
+    /// How far the check has come that an operator has asked for, and what remains wrong after all checks.
+    pub scrub: Progress,
+    /// Its replicas.
+    pub copysets: Vec<CopysetReport>,
+    /// Identify the lists that it has, so that they are not sent again.
+    pub digests: Digests,
+    /// No heartbeat of this process was answered yet.
+    pub is_first: bool,
+    /// The age of this process.
+    pub running: Duration,
+    /// Its systemd unit, if it has one.
+    pub unit: String,
+    /// How fast its disk is.
+    pub speed: DiskSpeed,
+    /// Why it hands over its leaderships by itself.
+    pub symptom: Option<Symptom>,
+}
+
+/// Numbers by which the metadata server recognises lists that it has sent. 0: none, or a build that always sends them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Digests {
+    /// Of the addresses.
+    pub book: u64,
+    /// Of the assignments.
+    pub assignments: u64,
+}
+
+/// What a chunkserver reports about one replica.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CopysetReport {
+    /// The copyset.
+    pub id: CopysetId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Whether the replica should be here but is lost.
+    pub lost: bool,
+    /// Whether this replica leads.
+    pub leader: bool,
+    /// The chunkserver that leads in this term, if it is known.
+    pub led_by: Option<ChunkserverId>,
+    /// Raft's term.
+    pub term: u64,
+    /// Index of the last applied entry.
+    pub applied: u64,
+    /// Index of the last entry.
+    pub log_end: u64,
+    /// Whether this replica has failed. It then does nothing until the process is restarted.
+    pub stopped: bool,
+    /// The voters, if the membership is committed and not half changed. Only the leader reports this field and the following ones.
+    pub members: Vec<ReplicaId>,
+    /// Members without a vote.
+    pub learners: Vec<ReplicaId>,
+    /// Bytes of chunks by volume.
+    pub usage: Usage,
+    /// Replicas that the log can not bring up to date.
+    pub awaiting_snapshot: Vec<ReplicaId>,
+    /// Bytes of snapshots that this replica has sent.
+    pub copied: u64,
+    /// Volumes that this copyset was ordered to remove and that are gone.
+    pub reclaimed: Vec<VolumeId>,
+    /// Orders about snapshots that it has applied.
+    pub orders_done: Vec<EraOrder>,
+}
+
+/// What the metadata server orders in its answer.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Orders {
+    /// Time to the next heartbeat.
+    pub interval: Duration,
+    /// The addresses of all chunkservers.
+    pub book: Vec<Place>,
+    /// Replicas on this server that are no longer members.
+    pub removed: Vec<(CopysetId, ReplicaId)>,
+    /// Replicas that this server should hold.
+    pub assignments: Vec<Assignment>,
+    /// Changes to copysets that this server leads.
+    pub operators: Vec<Operator>,
+    /// Deleted volumes whose chunks must be removed from copysets that this server leads.
+    pub reclaims: Vec<(CopysetId, VolumeId)>,
+    /// Chunkservers that have no room for another chunk.
+    pub full: HashSet<ChunkserverId>,
+    /// The cluster's level.
+    pub level: Level,
+    /// The check of all blocks that an operator has asked for.
+    pub scrub: Wanted,
+    /// Identify `book` and `assignments`. A list is left out if the report had its digest.
+    pub digests: Digests,
+    /// Copysets whose usage the next report must have whole.
+    pub usage_wanted: Vec<CopysetId>,
+    /// Orders about snapshots, for copysets that this server leads.
+    pub eras: Vec<(CopysetId, EraOrder)>,
+    /// When disks and links count as bad.
+    pub thresholds: Thresholds,
+    /// This server should lead nothing that another one can.
+    pub is_demoted: bool,
+}
+
+/// An order about the snapshots of a volume.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct EraOrder {
+    /// The volume.
+    pub volume: VolumeId,
+    /// What to log.
+    pub change: EraChange,
+}
+
+/// What an [`EraOrder`] changes.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum EraChange {
+    /// Drop snapshots.
+    Living {
+        /// The list is about the snapshots before this era.
+        before: Era,
+        /// Those that stay.
+        eras: Vec<Era>,
+    },
+    /// Give the volume the content of a snapshot.
+    RollBack {
+        /// The snapshot.
+        snapshot: Era,
+        /// Ends all earlier sessions.
+        epoch: Epoch,
+        /// The era that begins with the rollback.
+        era: Era,
+    },
+}
+
+/// A replica that this server should hold.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Assignment {
+    /// The copyset.
+    pub id: CopysetId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Whether it is being added to an existing copyset.
+    pub joins: bool,
+    /// All replicas of the copyset.
+    pub members: Vec<ReplicaId>,
+    /// Whether the copyset never had a leader. The first member then initialises the raft group.
+    pub bootstrap: bool,
+}
+
+/// A change that the leader of a copyset must make.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Operator {
+    /// Add replicas, wait until they have caught up, remove others.
+    ChangeMembers {
+        /// The copyset.
+        copyset: CopysetId,
+        /// The new replicas.
+        add: Vec<ReplicaId>,
+        /// The replicas to remove.
+        remove: Vec<ReplicaId>,
+    },
+    /// Hand leadership to another chunkserver.
+    Transfer {
+        /// The copyset.
+        copyset: CopysetId,
+        /// The new leader.
+        to: ChunkserverId,
+    },
+}

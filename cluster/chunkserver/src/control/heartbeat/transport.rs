@@ -1,0 +1,328 @@
+//! Calls to the metadata server. The only place in this crate that uses generated types.
+//!
+//! Called by the heartbeat and at the first start. Must not know: the meaning of reports and orders.
+
+use super::address_book::{Place, Revision};
+use super::messages::{Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report};
+use crate::data_dir::Identity;
+use crate::replica::scrub::{Progress, Wanted};
+use spline_raft::{Symptom, Thresholds};
+use spline_rpc::cluster_id::{ClusterId, OtherCluster};
+use spline_rpc::fault::cause_of;
+use spline_rpc::leader::{Call, Failure, Leader, Repeat};
+use spline_rpc::mds::cluster_client::ClusterClient;
+use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Code;
+
+/// The file with the addresses that the metadata servers have listed.
+const SERVERS_FILE: &str = "mds.servers";
+/// Longest wait for an answer: a little more than two heartbeats, so that a slow leader is not asked twice.
+const ANSWER: Duration = Duration::from_millis(2500);
+
+/// The failure domain of a new chunkserver for which none is configured.
+const ZONE: &str = "default";
+
+/// Why a call has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum MdsError {
+    /// The cluster does not accept this chunkserver, or not with its configuration.
+    #[error("no agreement with the metadata server: {0}")]
+    Refused(String),
+    /// The metadata server of another cluster has answered, so its answer is ignored.
+    #[error("{other} mds={address}")]
+    OtherCluster {
+        /// Both clusters.
+        other: OtherCluster,
+        /// The server that answered.
+        address: String,
+    },
+    /// The call may succeed later.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// What a new directory gets when it registers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Registered {
+    /// Its id.
+    pub id: ChunkserverId,
+    /// The cluster's id.
+    pub cluster: String,
+    /// The cluster's level.
+    pub level: Level,
+}
+
+impl From<Failure> for MdsError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Refused { status, .. } if status.code() == Code::FailedPrecondition => {
+                Self::Refused(status.message().to_owned())
+            }
+            Failure::Refused { status, .. } => Self::Unavailable(cause_of(&status)),
+            Failure::OtherCluster { address, other } => Self::OtherCluster { other, address },
+            Failure::Unreachable { tried } => Self::Unavailable(tried),
+        }
+    }
+}
+
+/// Talks to the metadata server that leads.
+pub struct MdsClient {
+    leader: Arc<Leader>,
+    /// The cluster to which the data directory belongs; `None` before it has registered.
+    cluster: Option<ClusterId>,
+    /// The newest state of the metadata that a server has told.
+    seen: Revision,
+}
+
+impl MdsClient {
+    /// Makes a client of the servers at `addresses` (`host:port`). `cluster` is the cluster of the data
+    /// directory, empty if it has none yet. The client connects when it is used.
+    pub fn new(addresses: Vec<String>, cluster: &str, seen: Revision, data_dir: &Path) -> Self {
+        let leader = Arc::new(Leader::new(addresses, ANSWER).remembering(data_dir.join(SERVERS_FILE)));
+        Self { leader, cluster: cluster.parse().ok(), seen }
+    }
+
+    /// The way to the leader, for other calls of this process.
+    pub fn leader(&self) -> Arc<Leader> {
+        Arc::clone(&self.leader)
+    }
+
+    /// Requests an id for a formatted directory. From then on only servers of that cluster are accepted. If
+    /// `zone` is empty, the chunkserver keeps the zone that the cluster knows.
+    ///
+    /// # Errors
+    /// Why no server gave an id.
+    pub async fn register(
+        &mut self,
+        address: &str,
+        zone: &str,
+        identity: &Identity,
+        election_max_ms: u64,
+    ) -> Result<Registered, MdsError> {
+        let request = pb::RegisterRequest {
+            newest_level: Level::newest().get(),
+            address: address.to_owned(),
+            zone: if zone.is_empty() { ZONE } else { zone }.to_owned(),
+            store_uuid: identity.store_uuid.clone(),
+            replaces_store: identity.replaces.clone(),
+            election_max_ms,
+            keeps_zone: zone.is_empty(),
+        };
+        let send = |channel, request| async move { ClusterClient::new(channel).register(request).await };
+        let answer = self.leader.ask(self.call(), request, send).await?;
+        let reply = answer.message;
+        if reply.chunkserver_id == 0 {
+            return Err(MdsError::Unavailable("the metadata server gave id 0".into()));
+        }
+        // An older server does not name its cluster with each answer, but does so in this one.
+        let cluster = reply.cluster_id.parse().ok();
+        if let Some(own) = &self.cluster {
+            own.check(cluster.as_ref())
+                .map_err(|other| MdsError::OtherCluster { other, address: answer.address })?;
+        }
+        self.cluster = cluster;
+        let level = Level::new(reply.level);
+        level.is_known().map_err(MdsError::Refused)?;
+        Ok(Registered { id: ChunkserverId::new(reply.chunkserver_id), cluster: reply.cluster_id, level })
+    }
+
+    /// Sends a report and returns the orders.
+    ///
+    /// # Errors
+    /// Why no server answered.
+    pub async fn heartbeat(&mut self, report: Report) -> Result<Orders, MdsError> {
+        let Revision { history, revision } = self.seen;
+        let request = pb::HeartbeatRequest { history, revision, ..request_of(report) };
+        let send = |channel, request| async move { ClusterClient::new(channel).heartbeat(request).await };
+        let answer = self.leader.ask(self.call(), request, send).await?;
+        let reply = answer.message;
+        let told = Revision { history: reply.history, revision: reply.revision };
+        if told < self.seen {
+            return Err(MdsError::Refused(format!(
+                "its metadata is older than before, so its orders are ignored; was it restored from an old copy: told={}.{} seen={}.{}",
+                told.history, told.revision, self.seen.history, self.seen.revision
+            )));
+        }
+        Level::new(reply.level).is_known().map_err(MdsError::Refused)?;
+        self.seen = told;
+        Ok(orders_of(reply))
+    }
+
+    /// The newest state of the metadata that a server has told.
+    pub fn seen(&self) -> Revision {
+        self.seen
+    }
+
+    fn call(&self) -> Call<'_> {
+        Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless }
+    }
+}
+
+fn request_of(report: Report) -> pb::HeartbeatRequest {
+    pb::HeartbeatRequest {
+        chunkserver_id: report.id.get(),
+        address: report.address,
+        capacity_bytes: report.capacity,
+        used_bytes: report.used,
+        full: report.full,
+        copysets: report.copysets.into_iter().map(copyset_of).collect(),
+        reclaimed_volumes: Vec::new(),
+        version: spline_process::VERSION.to_owned(),
+        zone: report.zone,
+        lost_peers: report.lost_peers.into_iter().map(ChunkserverId::get).collect(),
+        store_uuid: report.store_uuid,
+        refusals: report.refusals,
+        book_digest: report.digests.book,
+        assignments_digest: report.digests.assignments,
+        first: report.is_first,
+        running_ms: report.running.as_millis() as u64,
+        unit: report.unit,
+        health: Some(pb::ServerHealth {
+            service_us: report.speed.recent.as_micros() as u64,
+            usual_service_us: report.speed.usual.as_micros() as u64,
+            busy: report.speed.is_busy,
+            silent_ms: report.speed.silent_for.as_millis() as u64,
+            disk_stalls: report.symptom == Some(Symptom::Disk),
+            reached_badly: report.symptom == Some(Symptom::Network),
+        }),
+        level: report.level.get(),
+        newest_level: Level::newest().get(),
+        scrub: Some(scrub_of(&report.scrub)),
+        unsound: Some(pb::Unsound {
+            damaged_blocks: report.scrub.unsound.blocks,
+            differing_chunks: report.scrub.unsound.chunks,
+            complete: report.scrub.unsound.is_complete,
+        }),
+        ..Default::default()
+    }
+}
+
+fn scrub_of(progress: &Progress) -> pb::ScrubReport {
+    pb::ScrubReport {
+        asked: Some(pb::Scrub {
+            number: progress.wanted.number,
+            volume_id: progress.wanted.volume.map_or(0, VolumeId::get),
+            bytes_per_second: progress.wanted.rate,
+        }),
+        checked_bytes: progress.checked,
+        total_bytes: progress.total,
+        damaged_blocks: progress.damaged,
+        mended_blocks: progress.mended,
+        differing_chunks: progress.differing,
+        uncompared_chunks: progress.uncompared,
+        unread_bytes: progress.unread,
+        done: progress.is_done,
+    }
+}
+
+fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
+    let ids = |ids: Vec<ReplicaId>| ids.into_iter().map(ReplicaId::get).collect();
+    pb::CopysetReport {
+        id: report.id.get(),
+        leader: report.leader,
+        led_by: report.led_by.map_or(0, ChunkserverId::get),
+        term: report.term,
+        applied_index: report.applied,
+        log_end_index: report.log_end,
+        stopped: report.stopped,
+        replica: report.replica.get(),
+        lost: report.lost,
+        members: ids(report.members),
+        learners: ids(report.learners),
+        awaiting_snapshot: ids(report.awaiting_snapshot),
+        copied_bytes: report.leader.then_some(report.copied),
+        stored_bytes: report.leader.then_some(report.usage.stored),
+        usage_from: report.usage.from,
+        usage_to: report.usage.to,
+        usage: (report.usage.pairs.into_iter())
+            .map(|(volume, bytes)| pb::VolumeUsage { volume_id: volume.get(), bytes })
+            .collect(),
+        reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
+        orders_done: report.orders_done.into_iter().map(|order| echo_of(report.id, order)).collect(),
+    }
+}
+
+fn echo_of(copyset: CopysetId, EraOrder { volume, change }: EraOrder) -> pb::EraOrder {
+    let order = match change {
+        EraChange::Living { before, eras } => Order::Living(pb::LivingSnapshots {
+            before: before.get(),
+            eras: eras.into_iter().map(Era::get).collect(),
+        }),
+        EraChange::RollBack { snapshot, epoch, era } => {
+            Order::RollBack(pb::RollBack { snapshot: snapshot.get(), epoch: epoch.get(), era: era.get() })
+        }
+    };
+    pb::EraOrder { copyset: copyset.get(), volume_id: volume.get(), order: Some(order) }
+}
+
+fn era_order_of(told: pb::EraOrder) -> Option<(CopysetId, EraOrder)> {
+    let change = match told.order? {
+        Order::Living(pb::LivingSnapshots { before, eras }) => {
+            EraChange::Living { before: Era::new(before), eras: eras.into_iter().map(Era::new).collect() }
+        }
+        Order::RollBack(pb::RollBack { snapshot, epoch, era }) => {
+            EraChange::RollBack { snapshot: Era::new(snapshot), epoch: Epoch::new(epoch), era: Era::new(era) }
+        }
+    };
+    Some((CopysetId::new(told.copyset), EraOrder { volume: VolumeId::new(told.volume_id), change }))
+}
+
+fn orders_of(reply: pb::HeartbeatReply) -> Orders {
+    let assignment = |a: pb::CopysetAssignment| Assignment {
+        id: CopysetId::new(a.id),
+        replica: ReplicaId::from_raw(a.replica),
+        joins: a.joins,
+        members: a.members.into_iter().map(ReplicaId::from_raw).collect(),
+        bootstrap: a.bootstrap,
+    };
+    let ids = |raw: &[u64]| raw.iter().copied().map(ReplicaId::from_raw).collect();
+    let operator = |operator: pb::Operator| {
+        let copyset = CopysetId::new(operator.copyset);
+        Some(match operator.change? {
+            Change::Replace(pb::ReplacePeer { add, remove }) => {
+                Operator::ChangeMembers { copyset, add: ids(&[add]), remove: ids(&[remove]) }
+            }
+            Change::Members(pb::ChangeMembers { add, remove }) => {
+                Operator::ChangeMembers { copyset, add: ids(&add), remove: ids(&remove) }
+            }
+            Change::Transfer(pb::TransferLeader { to }) => {
+                Operator::Transfer { copyset, to: ChunkserverId::new(to) }
+            }
+        })
+    };
+    Orders {
+        interval: Duration::from_millis(reply.interval_ms),
+        digests: Digests { book: reply.book_digest, assignments: reply.assignments_digest },
+        usage_wanted: reply.usage_wanted.into_iter().map(CopysetId::new).collect(),
+        book: (reply.chunkservers.into_iter())
+            .map(|c| Place { id: c.id, address: c.address, store: c.store_uuid })
+            .collect(),
+        removed: (reply.removed.into_iter())
+            .map(|removed| (CopysetId::new(removed.copyset), ReplicaId::from_raw(removed.replica)))
+            .collect(),
+        assignments: reply.assignments.into_iter().map(assignment).collect(),
+        operators: reply.operators.into_iter().filter_map(operator).collect(),
+        reclaims: (reply.reclaims.into_iter())
+            .map(|r| (CopysetId::new(r.copyset), VolumeId::new(r.volume_id)))
+            .collect(),
+        eras: reply.era_orders.into_iter().filter_map(era_order_of).collect(),
+        full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
+        level: Level::new(reply.level),
+        is_demoted: reply.demoted,
+        thresholds: reply.thresholds.map_or_else(Thresholds::default, |told| Thresholds {
+            stall_after: Duration::from_millis(told.stall_after_ms),
+            slow_above: Duration::from_micros(told.slow_above_us),
+            slow_factor: told.slow_factor,
+            loss_percent: told.loss_percent,
+        }),
+        scrub: reply.scrub.map_or_else(Wanted::default, |scrub| Wanted {
+            number: scrub.number,
+            volume: (scrub.volume_id > 0).then(|| VolumeId::new(scrub.volume_id)),
+            rate: scrub.bytes_per_second,
+        }),
+    }
+}

@@ -1,0 +1,7 @@
+//! The replicas on this disk: their registry, the requests to one of them, and how they are checked and repaired.
+
+pub mod copyset;
+pub mod leader_transfer;
+pub mod registry;
+pub mod repair;
+pub mod scrub;

@@ -1,0 +1,469 @@
+//! One copyset's replica: accepts chunk requests, proposes changes, reads under a lease.
+//!
+//! The service calls this for every chunk request, the heartbeat for reports. Must not know: frames, the
+//! metadata server. Invariants: `acked_is_durable` (a change is answered after its entry was applied),
+//! `fence_before_serve` (a read with a newer epoch first makes that epoch durable through the log; a write has
+//! its epoch in its own entry), `bounded`.
+
+mod eras;
+pub mod reads;
+
+use crate::replica::leader_transfer::Asked;
+use crate::replica::repair::{self, Hashes, Progress, Unmended};
+use crate::state_machine::Shared;
+use crate::state_machine::command::{Command, decode_answer, fits};
+use crate::state_machine::fence::FenceTable;
+use crate::store::map::Parts;
+use crate::store::{MapId, Reservation, StoreError};
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use spline_raft::{Address, Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, RaftHost, Role};
+use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable};
+use spline_wire::{Caller, Greeting, Identity, Party};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, RwLockReadGuard};
+use std::time::Instant;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Most requests of one copyset at once; more are refused as overloaded. Enough for two volumes.
+const INFLIGHT_REQUESTS: usize = 2048;
+/// How often a read starts again because its lease ended meanwhile. Then it is refused.
+const READ_TRIES: usize = 3;
+/// Most damaged blocks that one read mends. Beyond that, another replica should serve it.
+const MENDS: usize = 64;
+
+/// State that all copysets of a server share.
+pub struct ServerState {
+    /// The raft host, which knows which peers are connected.
+    pub host: RaftHost,
+    /// Bytes that requests under way may still take, in units of 4 KiB; `bounded`.
+    pub budget: Semaphore,
+    /// Chunkservers that have no room for another chunk, as the metadata server last said.
+    pub full: ArcSwap<HashSet<ChunkserverId>>,
+    /// Addresses and identities of the peers, as the metadata server last said.
+    pub book: ArcSwap<HashMap<HostId, Address>>,
+    /// The identity of this server.
+    pub identity: Identity,
+    /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
+    pub filling: tokio::sync::Mutex<()>,
+    /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and each checkpoint syncs.
+    pub freeing: tokio::sync::Mutex<()>,
+}
+
+impl ServerState {
+    /// Bytes that all requests under way may take together.
+    pub const BUDGET_BYTES: usize = 256 << 20;
+    const UNIT: usize = 4096;
+
+    /// Makes the state of a server without requests. No chunkserver is known to be full.
+    pub fn new(host: RaftHost, identity: Identity) -> Self {
+        Self {
+            host,
+            budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
+            full: ArcSwap::default(),
+            book: ArcSwap::default(),
+            identity,
+            filling: tokio::sync::Mutex::default(),
+            freeing: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns a caller for the chunkserver that has a replica; `None` if its address is not known.
+    pub fn caller(&self, replica: NodeId) -> Option<Caller> {
+        let book = self.book.load();
+        let Address { socket, store } = book.get(&replica.host())?;
+        let to = Party { id: replica.host().0, store: store.clone() };
+        Some(Caller::new(*socket, Greeting { from: self.identity.clone(), to }))
+    }
+
+    fn admit(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Fault> {
+        let units = u32::try_from(bytes.div_ceil(Self::UNIT).max(1)).unwrap_or(u32::MAX);
+        self.budget.try_acquire_many(units).map_err(|_| Fault::Unavailable(Unavailable::Overloaded))
+    }
+}
+
+/// The result of a successful request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// The change was made.
+    Done,
+    /// The data of a read, in pieces.
+    Data(Vec<Bytes>),
+    /// The allocation, for a status request.
+    Extents(Vec<Extent>),
+    /// The encoded cover of a clone's chunk, and the data or encoded extents, if any block of the range is covered.
+    Covered(Bytes, Vec<Bytes>),
+}
+
+/// One replica.
+pub struct Copyset {
+    shared: Arc<Shared>,
+    group: Group,
+    server: Arc<ServerState>,
+    inflight: Semaphore,
+    /// The members and those that are being added, as the metadata server last said.
+    told: ArcSwap<Vec<ReplicaId>>,
+    /// Held while an epoch or a seal is logged, so that many reads log it only once.
+    fencing: tokio::sync::Mutex<()>,
+    /// Replicas that were asked to lead because a block is damaged here. Held while leadership is handed over.
+    asked_for_data: tokio::sync::Mutex<Asked>,
+    /// Replicas that were asked to lead because the disk is full here. Held while leadership is handed over.
+    asked_for_room: tokio::sync::Mutex<Asked>,
+}
+
+impl Copyset {
+    /// Makes a replica with its running group. From now on, lost chunks are copied from its peers.
+    pub fn new(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) -> Self {
+        let filling = repair::fill_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let freeing = eras::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let stop = shared.stop.clone();
+        tokio::spawn(
+            async move { stop.run_until_cancelled(futures_util::future::join(filling, freeing)).await },
+        );
+        Self {
+            shared,
+            group,
+            server,
+            told: ArcSwap::default(),
+            inflight: Semaphore::new(INFLIGHT_REQUESTS),
+            fencing: tokio::sync::Mutex::new(()),
+            asked_for_data: tokio::sync::Mutex::default(),
+            asked_for_room: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// The raft group.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// The replicated state.
+    pub fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// Notes the members that the metadata server names.
+    pub fn tell_members(&self, members: &[ReplicaId]) {
+        if **self.told.load() != members {
+            self.told.store(Arc::new(members.to_vec()));
+        }
+    }
+
+    /// Whether `peer` has a replica of this copyset. The log knows that without a metadata server. But an empty replica has no log yet,
+    /// and the log of one that lags may not name its leader, so the metadata server's word counts too.
+    pub fn is_shared_with(&self, peer: ChunkserverId) -> bool {
+        self.told.load().iter().any(|member| member.chunkserver() == peer)
+            || self.group.has_member_on(host_of(peer))
+    }
+
+    /// Returns the leader, if it is known.
+    pub fn leader(&self) -> Option<ChunkserverId> {
+        self.group.status().leader.map(chunkserver_of)
+    }
+
+    /// Carries out one request.
+    ///
+    /// # Errors
+    /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and probably on
+    /// the other replicas; `Internal` if the disk has failed.
+    pub async fn execute(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
+        if !fits(&command, payload.len()) {
+            return Err(Fault::Invalid(Invalid::Flags));
+        }
+        // Before anything that may wait for the disk, or for what requests hold that wait for it.
+        if command.op != ChunkOp::Peek && self.group.is_withdrawn() {
+            return Err(Fault::Unavailable(Unavailable::NotLeader));
+        }
+
+        let overloaded = |_| Fault::Unavailable(Unavailable::Overloaded);
+        let _turn = self.inflight.try_acquire().map_err(overloaded)?;
+        let carried = if matches!(command.op, ChunkOp::Read | ChunkOp::Peek) {
+            command.range.length() as usize
+        } else {
+            payload.len()
+        };
+        let _bytes = self.server.admit(carried)?;
+        match command.op {
+            ChunkOp::Read | ChunkOp::Status | ChunkOp::Cover => self.read(command).await,
+            ChunkOp::Peek if !payload.is_empty() => {
+                let parts = Parts::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
+                let hashes = Box::pin(self.hashes(repair::peeked(&command), parts)).await;
+                Ok(Outcome::Data(vec![hashes.map_err(fault_of_store)?.encode()]))
+            }
+            ChunkOp::Peek if command.range.length() == 0 && command.range.offset() == repair::ASK_DIGEST => {
+                let looked = Box::pin(self.look(repair::peeked(&command)))
+                    .await
+                    .ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
+                Ok(Outcome::Data(vec![looked.encode()]))
+            }
+            ChunkOp::Peek if command.range.length() == 0 => {
+                Ok(Outcome::Data(vec![Progress::of(&self.shared, &self.group.status()).encode()]))
+            }
+            // The peer that asked checks the data by how far this replica has applied the log.
+            ChunkOp::Peek => {
+                let read =
+                    Box::pin(repair::read(&self.shared, repair::peeked(&command), command.range)).await;
+                read.map_err(fault_of_store)?
+                    .map(|data| Outcome::Data(vec![data]))
+                    .ok_or(Fault::Invalid(Invalid::Gone))
+            }
+            ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
+            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+                self.change(command, payload).await
+            }
+        }
+    }
+
+    /// As [`repair::Peek::here`].
+    pub async fn look(&self, chunk: MapId) -> Option<repair::Peek> {
+        repair::Peek::here(&self.shared, &self.group, chunk).await
+    }
+
+    /// As [`Hashes::here`].
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn hashes(&self, chunk: MapId, parts: Parts) -> Result<Hashes, StoreError> {
+        Hashes::here(&self.shared, &self.group, chunk, parts).await
+    }
+
+    /// As [`Hashes::there`].
+    ///
+    /// # Errors
+    /// If the peer tells none.
+    pub async fn hashes_of(&self, peer: NodeId, chunk: MapId, parts: Parts) -> Result<Hashes, Fault> {
+        Hashes::there(&self.shared, &self.server, peer, chunk, parts).await
+    }
+
+    /// As [`repair::mend`].
+    ///
+    /// # Errors
+    /// If the block is still damaged.
+    pub async fn mend(&self, chunk: MapId, block: u32) -> Result<(), Unmended> {
+        repair::mend(&self.shared, &self.group, &self.server, chunk, block).await
+    }
+
+    /// As [`repair::is_replayed`].
+    pub fn is_replayed(&self) -> bool {
+        repair::is_replayed(&self.shared, &self.group)
+    }
+
+    /// As [`repair::reaches`].
+    pub async fn reaches(&self, peer: NodeId) -> bool {
+        repair::reaches(&self.shared, &self.server, peer).await
+    }
+
+    /// As [`repair::peek`].
+    pub async fn peek(&self, peer: NodeId, chunk: MapId) -> Option<repair::Peek> {
+        repair::peek(&self.shared, &self.server, peer, chunk).await
+    }
+
+    /// Proposes a change that the copyset itself needs, such as the deletion of a volume.
+    ///
+    /// # Errors
+    /// As [`Copyset::execute`].
+    pub async fn propose(&self, command: Command, payload: Bytes) -> Result<(), Fault> {
+        let refused = |error| match error {
+            // A checkpoint will shorten the log, so it is not full, only late.
+            ProposeError::LogFull if self.shared.store.disk().shortens_log() => {
+                Fault::Unavailable(Unavailable::Overloaded)
+            }
+            error => fault_of(error),
+        };
+        let logged = command.encode(payload, self.shared.level());
+        let answer = self.group.propose(logged).await.map_err(refused)?;
+        decode_answer(&answer)
+    }
+
+    async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
+        self.check_view(&command)?;
+        let only_covers = command.op == ChunkOp::Fill && payload.is_empty();
+        let _room = if only_covers { None } else { self.reserve(&command)? };
+        // What it has to read is read before it is logged, so that no other write waits for that.
+        let misses = self.shared.misses(&command);
+        if !misses.is_empty() {
+            Box::pin(self.shared.read_ahead(misses)).await;
+        }
+        self.propose(Command::Chunk(command), payload).await.map(|()| Outcome::Done)
+    }
+
+    /// Reserves space for the parts of the chunk that the command writes for the first time or must copy; `None` if there are none.
+    /// This happens before the command is logged, because every replica must carry out a logged entry.
+    fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
+        let store = &self.shared.store;
+        let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
+        let missing = store.missing(command, now);
+        let slots = missing.lasting + missing.passing;
+        if slots == 0 {
+            return Ok(None);
+        }
+        if missing.lasting > 0 && self.has_full_member() {
+            return Err(Fault::NoSpace);
+        }
+        match store.disk().slabs.reserve(slots) {
+            // Soon the parts can be written in place.
+            Err(StoreError::Short(_)) if missing.lasting == 0 => {
+                Err(Fault::Unavailable(Unavailable::Overloaded))
+            }
+            reserved => reserved.map(Some).map_err(fault_of_store),
+        }
+    }
+
+    fn has_full_member(&self) -> bool {
+        let full = self.server.full.load();
+        if full.is_empty() {
+            return false;
+        }
+        // A replica that is being added does not count: if its disk is full, it is given up.
+        self.group.status().voters.into_iter().map(chunkserver_of).any(|member| full.contains(&member))
+    }
+
+    async fn read(&self, command: ChunkCommand) -> Result<Outcome, Fault> {
+        for _ in 0..READ_TRIES {
+            let lease = self.group.read_lease().await.map_err(fault_of)?;
+            self.check_view(&command)?;
+            if command.view.snapshot && !self.is_sealed(&command) {
+                Box::pin(self.seal(&command)).await?;
+                continue;
+            }
+            let has_session =
+                !command.view.snapshot && command.op != ChunkOp::Cover && command.fence.epoch.get() > 0;
+            if has_session && self.known_epoch(&command) < command.fence.epoch {
+                // The rare cases are boxed, so that the state of every request stays small.
+                Box::pin(self.log_epoch(&command)).await?;
+                continue;
+            }
+            let outcome = self.read_mending(command).await;
+            // A map that was dropped meanwhile has read as zeros.
+            if !has_session {
+                self.check_view(&command)?;
+            }
+            // If the process was suspended in between, the data may be out of date.
+            if lease.still_held() {
+                return match outcome {
+                    Ok(outcome) => outcome,
+                    Err(error) => Err(Box::pin(self.read_failed(&command, error)).await),
+                };
+            }
+        }
+        Err(Fault::Unavailable(Unavailable::Unreachable))
+    }
+
+    /// Reads from this replica. Damaged blocks are mended from the peers.
+    async fn read_mending(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
+        let mut outcome = reads::answer(&self.shared.store, &command).await;
+        for _ in 0..MENDS {
+            let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
+            match Box::pin(self.mend(chunk, block)).await {
+                Ok(()) => outcome = Box::pin(reads::answer(&self.shared.store, &command)).await,
+                // A replica that lags could not lead in place of this one, and the data may not be lost.
+                Err(Unmended::NotYet) => return Ok(Err(Fault::Unavailable(Unavailable::Overloaded))),
+                Err(Unmended::NoSource) => break,
+            }
+        }
+        outcome
+    }
+
+    /// Returns the fault of a failed read. A damaged block is not served from here. A replica that was not
+    /// asked recently is asked to lead instead. Only if there is none left is the data reported as damaged.
+    async fn read_failed(&self, command: &ChunkCommand, error: StoreError) -> Fault {
+        if !matches!(error, StoreError::Corrupt { .. }) {
+            tracing::error!(copyset = %self.shared.copyset, chunk = %command.chunk, %error, "could not read a chunk");
+            return fault_of_store(error);
+        }
+        let mut asked = self.asked_for_data.lock().await;
+        // Several reads may fail together. The first of them has then handed over leadership already.
+        if self.group.status().role != Role::Leader {
+            return Fault::Unavailable(Unavailable::NotLeader);
+        }
+        let Some(next) = asked.next_new(self.successors(), Instant::now()) else { return Fault::Corrupt };
+        let copyset = self.shared.copyset;
+        match self.group.transfer_leadership(next).await {
+            Ok(()) => {
+                tracing::warn!(%copyset, to = %next, "leadership handed over because a block is damaged here");
+            }
+            Err(error) => {
+                tracing::warn!(%copyset, to = %next, %error, "a block is damaged here, but leadership could not be handed over");
+            }
+        }
+        Fault::Unavailable(Unavailable::NotLeader)
+    }
+
+    /// Hands leadership to a replica whose chunkserver `has_room`, if there is one.
+    ///
+    /// # Errors
+    /// As [`Group::transfer_leadership`].
+    pub async fn hand_on_for_room(&self, has_room: impl Fn(ChunkserverId) -> bool) -> Result<(), RaftError> {
+        let mut asked = self.asked_for_room.lock().await;
+        let successors = self.successors().into_iter().filter(|node| has_room(chunkserver_of(*node)));
+        match asked.next(successors, Instant::now()) {
+            Some(next) => self.group.transfer_leadership(next).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the voters that this leader can reach. A dead one would leave the copyset without a leader for a
+    /// while.
+    fn successors(&self) -> Vec<NodeId> {
+        let GroupStatus { mut voters, leader, .. } = self.group.status();
+        voters.retain(|voter| Some(*voter) != leader && self.server.host.is_connected(*voter));
+        voters
+    }
+
+    async fn log_epoch(&self, command: &ChunkCommand) -> Result<(), Fault> {
+        let _alone = self.fencing.lock().await;
+        if self.known_epoch(command) >= command.fence.epoch {
+            return Ok(());
+        }
+        let volume = command.chunk.volume;
+        let epoch = command.fence.epoch;
+        self.propose(Command::Fence { volume, epoch }, Bytes::new()).await
+    }
+
+    fn known_epoch(&self, command: &ChunkCommand) -> spline_types::Epoch {
+        self.fence().epoch(command.chunk.volume)
+    }
+
+    fn check_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
+        self.fence().check_view(command)
+    }
+
+    fn fence(&self) -> RwLockReadGuard<'_, FenceTable> {
+        self.shared.fence.read().expect("no panic under the lock")
+    }
+}
+
+/// Returns the chunkserver that has a raft node.
+pub fn chunkserver_of(node: NodeId) -> ChunkserverId {
+    ChunkserverId::new(node.host().0)
+}
+
+/// Returns the raft node of a replica. Both have the same number.
+pub fn node_of(replica: ReplicaId) -> NodeId {
+    NodeId(replica.get())
+}
+
+/// Returns the raft host of a chunkserver.
+pub fn host_of(id: ChunkserverId) -> HostId {
+    HostId(id.get())
+}
+
+/// Only a lack of disk space becomes `NoSpace`. Any other shortage ends soon, or another server has enough.
+fn fault_of_store(error: StoreError) -> Fault {
+    match error {
+        StoreError::Short(shortage) if shortage.is_room() => Fault::NoSpace,
+        StoreError::Short(_) | StoreError::Busy => Fault::Unavailable(Unavailable::Overloaded),
+        StoreError::Corrupt { .. } => Fault::Corrupt,
+        StoreError::Missed(_) | StoreError::Io(_) => Fault::Internal,
+    }
+}
+
+fn fault_of(error: ProposeError) -> Fault {
+    match error {
+        ProposeError::NotLeader { .. } => Fault::Unavailable(Unavailable::NotLeader),
+        ProposeError::Overloaded => Fault::Unavailable(Unavailable::Overloaded),
+        ProposeError::LogFull => Fault::NoSpace,
+        // The command may still be carried out, and `Unreachable` tells the client so.
+        ProposeError::Unknown | ProposeError::Stopped => Fault::Unavailable(Unavailable::Unreachable),
+    }
+}

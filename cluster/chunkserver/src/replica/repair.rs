@@ -1,0 +1,409 @@
+//! Mends damaged blocks with the data of the peers.
+//!
+//! The copyset calls this when a read finds damage, and at its start for chunks of which a slab is missing. Must
+//! not know: who reads, what a session is.
+//!
+//! A matching checksum does not prove that a peer has the right version of a block: all versions of a block that ends
+//! with its own crc32c have the same one. So a block is taken only from a peer that is in the same state as this replica
+//! (`replicas_identical`):
+//! - before the peer is asked, it has applied every entry that this replica had begun to apply;
+//! - when it has answered, it has begun no entry that this replica has not applied;
+//! - meanwhile no part of the block was written here.
+//!
+//! The checksum is a second test. It is not known if the block was damaged when a part of it was written, or if its slab is
+//! missing. If no peer passes that test but one has the very bytes that are here, it is the checksum that gets repaired.
+//!
+//! A map that snapshots keep is mended from the peer's map with the same key. Where another map of the chunk has the same bytes
+//! already, its slot is shared again, so that a lost slab comes back in the space that it had.
+
+mod hashes;
+
+pub use hashes::Hashes;
+
+use crate::replica::copyset::ServerState;
+use crate::state_machine::Shared;
+use crate::store::checksum::crc32c;
+use crate::store::chunk::Proof;
+use crate::store::map::{PARTS, parts_of};
+use crate::store::{Chunk, MapId, StoreError};
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use spline_raft::{Group, GroupStatus, NodeId};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq, Unavailable, View,
+    VolumeId,
+};
+use spline_wire::chunk::{Reply, encode_request};
+use spline_wire::{Caller, Kind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longest wait for one peer, and for one of the two replicas to catch up with the other. Damage is rare, so
+/// each request makes a new connection.
+const PEEK_LIMIT: Duration = Duration::from_secs(1);
+/// Longest wait while other blocks of the copyset are mended.
+const TURN_LIMIT: Duration = Duration::from_secs(5);
+/// How often to check whether a replica has caught up with the other.
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// Bytes that are requested at once if no checksums are known.
+const PIECE_BYTES: u32 = 1 << 20;
+/// How often to check whether the log has been applied again.
+const REPLAY_LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Pause before lost chunks that no peer could provide are tried again.
+const LOST_RETRY: Duration = Duration::from_secs(2);
+
+/// Why a block is still damaged.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Unmended {
+    /// No peer that answers has the block, or the disk here has failed.
+    NoSource,
+    /// A peer may have it once one of the two has caught up with the other.
+    NotYet,
+}
+
+/// How far a replica has applied the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Progress {
+    /// All entries up to this one are applied.
+    pub applied: u64,
+    /// No chunk has any data of an entry after this one.
+    pub begun: u64,
+}
+
+/// The content of a chunk on a replica, and the log positions between which it had this content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Peek {
+    /// What was applied before the digest was taken, and begun after.
+    pub progress: Progress,
+    /// As [`crate::store::Chunk::content_digest`], with the cover mixed in, and 0 if there is no chunk.
+    pub digest: u64,
+}
+
+/// The offset in a peek without length that asks for [`Peek`] instead of only [`Progress`]. Older builds ignore it.
+pub const ASK_DIGEST: u32 = 1;
+
+impl Peek {
+    /// Looks at a chunk of this replica. `None` if its content is not known.
+    pub async fn here(shared: &Shared, group: &Group, id: MapId) -> Option<Self> {
+        let applied = Progress::of(shared, &group.status()).applied;
+        let digest = match shared.store.visit(id) {
+            Some(chunk) => digest_of(&chunk).await?,
+            None => 0,
+        };
+        let begun = Progress::of(shared, &group.status()).begun;
+        Some(Self { progress: Progress { applied, begun }, digest })
+    }
+
+    /// Encodes the answer to a peer.
+    pub fn encode(self) -> Bytes {
+        let mut out = self.progress.encode().to_vec();
+        out.put_u64_le(self.digest);
+        out.into()
+    }
+
+    /// Returns `None` for the answer of a build that knows no digests.
+    fn decode(mut answer: &[u8]) -> Option<Self> {
+        let progress = Progress::decode(answer)?;
+        answer.advance(16);
+        Some(Self { progress, digest: answer.try_get_u64_le().ok()? })
+    }
+}
+
+async fn digest_of(chunk: &Chunk) -> Option<u64> {
+    let map = chunk.map();
+    let cover: Vec<_> =
+        map.history.cover.iter().flat_map(|cover| cover.0).flat_map(u64::to_le_bytes).collect();
+    Some(chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&cover)))
+}
+
+/// The map that a peek means. The era of a snapshot's view is the one until which the map is kept.
+pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
+    if view.snapshot { MapId { chunk, until: view.era } } else { chunk.into() }
+}
+
+/// Reads for a peer, whatever the cover says. `None` if the map is not kept here, not yet or no longer.
+///
+/// # Errors
+/// As [`Chunk::read`].
+pub async fn read(shared: &Arc<Shared>, key: MapId, range: ChunkRange) -> Result<Option<Bytes>, StoreError> {
+    let is_there = || !key.is_kept() || shared.store.has(key);
+    let was_there = is_there();
+    let data = shared.store.read(key, range).await?;
+    Ok((was_there && is_there()).then_some(data))
+}
+
+/// Asks a peer for the content of a chunk. `None` if it does not answer, or is an older build.
+pub async fn peek(shared: &Shared, server: &ServerState, peer: NodeId, chunk: MapId) -> Option<Peek> {
+    let answer = ask(shared, &server.caller(peer)?, chunk, ChunkRange::new(ASK_DIGEST, 0)?).await?;
+    Peek::decode(&answer)
+}
+
+/// Whether a peer answers.
+pub async fn reaches(shared: &Shared, server: &ServerState, peer: NodeId) -> bool {
+    let Some((caller, nothing)) = server.caller(peer).zip(ChunkRange::new(0, 0)) else { return false };
+    let chunk = ChunkId { volume: VolumeId::default(), index: ChunkIndex::default() }.into();
+    ask(shared, &caller, chunk, nothing).await.is_some()
+}
+
+impl Progress {
+    /// Returns the progress of this replica.
+    pub fn of(shared: &Shared, status: &GroupStatus) -> Self {
+        let index =
+            |position: Option<spline_raft::LogPosition>| position.map_or(0, |position| position.index);
+        let (applied, end) = (index(status.applied), index(status.last_log));
+        let replay_until = shared.replay_until.load(Ordering::Acquire);
+        // While the log is applied again, chunks may be newer than the last applied entry.
+        let is_replaying = applied < replay_until && applied < end;
+        let begun =
+            shared.begun.load(Ordering::Acquire).max(if is_replaying { replay_until } else { applied });
+        Self { applied, begun }
+    }
+
+    /// Encodes the answer to a peer that peeks with an empty range.
+    pub fn encode(self) -> Bytes {
+        let mut out = Vec::with_capacity(16);
+        out.put_u64_le(self.applied);
+        out.put_u64_le(self.begun);
+        out.into()
+    }
+
+    /// Returns `None` for the answer of a build that does not report progress.
+    fn decode(mut answer: &[u8]) -> Option<Self> {
+        Some(Self { applied: answer.try_get_u64_le().ok()?, begun: answer.try_get_u64_le().ok()? })
+    }
+}
+
+/// Mends a block of a chunk, and other blocks of the chunk that can be mended in the same way.
+///
+/// # Errors
+/// If the block is still damaged.
+pub async fn mend(
+    shared: &Arc<Shared>,
+    group: &Group,
+    server: &ServerState,
+    id: MapId,
+    block: u32,
+) -> Result<(), Unmended> {
+    let _turn =
+        tokio::time::timeout(TURN_LIMIT, shared.mending.lock()).await.map_err(|_| Unmended::NotYet)?;
+    let Some(chunk) = shared.store.get(id) else { return Ok(()) };
+
+    let damage = Damage { shared, group, chunk, block };
+    damage.mend(server).await.unwrap_or_else(|error| {
+        tracing::error!(copyset = %shared.copyset, chunk = %id, block, %error, "could not mend a damaged block");
+        Err(Unmended::NoSource)
+    })
+}
+
+/// Restores the chunks of which a slab was missing at the start, one chunk of the server at a time. Ends after the
+/// last one.
+pub async fn fill_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
+    // Chunks that were deleted after the checkpoint are not lost. That is known once the log has been applied
+    // again.
+    while !shared.store.lost().is_empty() && !is_replayed(&shared, &group) {
+        tokio::time::sleep(REPLAY_LOOK_EVERY).await;
+    }
+    let mut lost = shared.store.lost();
+    shared.metrics.lost_chunks.inc_by(lost.len() as u64);
+    if !lost.is_empty() {
+        let copyset = shared.copyset;
+        tracing::error!(%copyset, chunks = lost.len(), "parts of chunks are missing, they are copied from peers");
+    }
+    while !lost.is_empty() {
+        let mut left = Vec::new();
+        for id in lost {
+            let _turn = server.filling.lock().await;
+            if !fill_chunk(&shared, &group, &server, id).await {
+                left.push(id);
+            }
+        }
+        // A cut or a rollback may have copied a map with lost parts meanwhile.
+        lost = left.into_iter().chain(shared.store.lost()).collect();
+        lost.sort_unstable();
+        lost.dedup();
+        if !lost.is_empty() {
+            tokio::time::sleep(LOST_RETRY).await;
+        }
+    }
+}
+
+/// Whether everything that was in the log at the start has been applied.
+pub fn is_replayed(shared: &Shared, group: &Group) -> bool {
+    let applied = group.status().applied.map_or(0, |position| position.index);
+    applied >= shared.replay_until.load(Ordering::Acquire)
+}
+
+async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: MapId) -> bool {
+    let pieces = (0..CHUNK_BYTES).step_by(PIECE_BYTES as usize);
+    for range in pieces.filter_map(|at| ChunkRange::new(at, PIECE_BYTES)) {
+        while let Err(error) = shared.store.read(id, range).await {
+            let StoreError::Corrupt { block, .. } = error else { return false };
+            if mend(shared, group, server, id, block).await.is_err() {
+                return false;
+            }
+        }
+    }
+    true
+}
+
+/// A damaged block of this replica.
+struct Damage<'a> {
+    shared: &'a Arc<Shared>,
+    group: &'a Group,
+    chunk: Arc<Chunk>,
+    block: u32,
+}
+
+impl Damage<'_> {
+    /// Asks all peers at once, so that one that lags or hangs delays nothing.
+    async fn mend(&self, server: &ServerState) -> Result<Result<(), Unmended>, StoreError> {
+        let block = self.block;
+        self.chunk.watch(block);
+        let is_unknown = self.chunk.is_unknown(block).await?;
+        let begun = self.progress().begun;
+
+        let peers = self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
+        let mut answers: FuturesUnordered<_> = peers
+            .filter_map(|peer| Some((peer, server.caller(peer)?)))
+            .map(|(peer, caller)| async move { (peer, self.fetch(&caller, begun, is_unknown).await) })
+            .collect();
+        let (mut why, mut refused) = (Unmended::NoSource, Vec::new());
+        while let Some((peer, answer)) = answers.next().await {
+            match answer {
+                Ok((first, bytes)) => {
+                    let blocks = self.store(first, bytes.clone(), is_unknown).await?;
+                    if blocks > 0 {
+                        self.report(blocks, peer);
+                        return Ok(Ok(()));
+                    }
+                    refused.push((peer, bytes));
+                }
+                Err(unmended) => why = why.max(unmended),
+            }
+        }
+
+        // A peer that lags may yet have bytes that match the checksum.
+        for (peer, bytes) in refused.into_iter().filter(|_| !is_unknown && why == Unmended::NoSource) {
+            if self.chunk.mend(block, &bytes, Proof::Bytes).await? {
+                self.report(1, peer);
+                return Ok(Ok(()));
+            }
+        }
+
+        // A guest may have written or discarded it meanwhile.
+        Ok(if self.chunk.verify(block..block + 1).await?.is_empty() { Ok(()) } else { Err(why) })
+    }
+
+    fn report(&self, blocks: usize, peer: NodeId) {
+        self.shared.metrics.mended.inc_by(blocks as u64);
+        let (copyset, chunk, block) = (self.shared.copyset, self.chunk.key(), self.block);
+        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were mended");
+    }
+
+    /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it `is_unknown`: the first block, and the bytes.
+    async fn fetch(&self, peer: &Caller, begun: u64, is_unknown: bool) -> Result<(u32, Bytes), Unmended> {
+        let peek = |offset, length| async move {
+            ask(self.shared, peer, self.chunk.key(), ChunkRange::new(offset, length)?).await
+        };
+        let there = || async { Progress::decode(&peek(0, 0).await?) };
+        catch_up(begun, there).await?;
+
+        let at = self.block * CHUNK_BLOCK_BYTES;
+        // The peer may have damage in another block of the piece. Then only this block is requested.
+        let piece = is_unknown.then_some((at / PIECE_BYTES * PIECE_BYTES, PIECE_BYTES));
+        for (offset, length) in piece.into_iter().chain([(at, CHUNK_BLOCK_BYTES)]) {
+            let Some(bytes) = peek(offset, length).await else { continue };
+            let begun_there = there().await.ok_or(Unmended::NoSource)?.begun;
+            catch_up(begun_there, || std::future::ready(Some(self.progress()))).await?;
+            return Ok((offset / CHUNK_BLOCK_BYTES, bytes));
+        }
+        Err(Unmended::NoSource)
+    }
+
+    /// Writes what a peer has sent. Returns how many blocks were mended, or 0 if the damaged one is not among them.
+    async fn store(&self, first: u32, bytes: Bytes, is_unknown: bool) -> Result<usize, StoreError> {
+        if !is_unknown {
+            return self.chunk.mend(self.block, &bytes, Proof::Checksum).await.map(usize::from);
+        }
+        let filled = fill_sharing(self.shared, &self.chunk, first, &bytes).await?;
+        Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { filled.max(1) })
+    }
+
+    fn progress(&self) -> Progress {
+        Progress::of(self.shared, &self.group.status())
+    }
+}
+
+/// Waits until a replica has applied an entry.
+async fn catch_up<F: Future<Output = Option<Progress>>>(
+    index: u64,
+    progress: impl Fn() -> F,
+) -> Result<(), Unmended> {
+    let end = Instant::now() + PEEK_LIMIT;
+    while progress().await.ok_or(Unmended::NoSource)?.applied < index {
+        if Instant::now() >= end {
+            return Err(Unmended::NotYet);
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(())
+}
+
+/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns how many.
+async fn fill_sharing(
+    shared: &Shared,
+    chunk: &Chunk,
+    first: u32,
+    bytes: &Bytes,
+) -> Result<usize, StoreError> {
+    let mut others = shared.store.keys_of(chunk.id());
+    others.retain(|key| *key != chunk.key());
+    // Maps are filled from the oldest on, and most have most in common with the one before.
+    others.sort_by_key(|key| (*key > chunk.key(), std::cmp::Reverse(*key)));
+
+    let mut filled = 0;
+    let blocks = first..first + bytes.len() as u32 / CHUNK_BLOCK_BYTES;
+    for key in others {
+        let Some(other) = shared.store.get(key) else { continue };
+        for part in parts_of(&blocks).take_while(|part| *part < PARTS) {
+            let share = || {
+                let _still = shared.store.still();
+                chunk.share_equal(&other, part, first, bytes)
+            };
+            filled += shared.store.disk().io.retry(share).await?;
+        }
+    }
+    Ok(filled + shared.store.fill_unknown(chunk, first, bytes).await?)
+}
+
+/// Sends a peek to a peer, and returns the answer.
+async fn ask(shared: &Shared, caller: &Caller, key: MapId, range: ChunkRange) -> Option<Bytes> {
+    call(shared, caller, key, range, Vec::new(), PEEK_LIMIT).await.ok()
+}
+
+async fn call(
+    shared: &Shared,
+    caller: &Caller,
+    key: MapId,
+    range: ChunkRange,
+    payload: Vec<Bytes>,
+    limit: Duration,
+) -> Result<Bytes, Fault> {
+    let fence = FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() };
+    let view =
+        if key.is_kept() { View { era: key.until, snapshot: true, layered: false } } else { View::PLAIN };
+    let command =
+        ChunkCommand { copyset: shared.copyset, chunk: key.chunk, op: ChunkOp::Peek, range, fence, view };
+    let meta = move |level| encode_request(&command, level);
+
+    // The call runs to its end although another peer has answered first, because a peer logs connections that break off.
+    let (caller, deadline) = (caller.clone(), Instant::now() + limit);
+    let called = tokio::spawn(async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await });
+    let frame = called.await.ok().and_then(Result::ok).ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
+    Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
+    Ok(frame.into_payload())
+}

@@ -1,0 +1,369 @@
+//! Scrubbing: reads every block from the disk and compares it with its checksum, mends what is damaged, and compares the replicas.
+//!
+//! One task of the server. It checks all replicas again and again, slowly. If an operator asks for a check, that one comes first. Must not
+//! know: the metadata server, how a request of an operator arrives.
+//!
+//! Every replica checks its own blocks. The leader also compares each chunk with the other replicas. What remains wrong is reported
+//! until a later check finds it sound. The maps that snapshots keep are checked like chunks, and a slot that they share is read once.
+
+mod checked_slots;
+mod comparison;
+mod findings;
+
+pub use findings::Unsound;
+
+use crate::metrics::Metrics;
+use crate::replica::copyset::Copyset;
+use crate::replica::registry::Copysets;
+use crate::store::map::{PARTS, Parts, parts_of};
+use crate::store::{Chunk, MapId};
+use checked_slots::Seen;
+use comparison::{bytes_differ, checksums_differ};
+use findings::Findings;
+use spline_raft::{NodeId, Role};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
+use spline_types::{CopysetId, VolumeId};
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Pause after all blocks were checked in the background. It matters only if there are few.
+const PAUSE: Duration = Duration::from_secs(60);
+/// Pause after something could not be read at all.
+const RETRY: Duration = Duration::from_secs(1);
+/// Longest time for each comparison of a chunk with one replica. A chunk that is written all the time is left to the next check.
+const COMPARE_LIMIT: Duration = Duration::from_secs(5);
+/// Longest time that a check waits for replicas that still apply their logs again after a start.
+const REPLAY_LIMIT: Duration = Duration::from_secs(60);
+/// How long a replica that does not answer is left alone, so that it does not hold up the check.
+const SILENT: Duration = Duration::from_secs(10);
+/// A comparison counts as much as reading so many bytes, because it needs a connection.
+const COMPARE_COST: u64 = 128 << 10;
+
+/// A check that an operator has asked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Wanted {
+    /// Its number; 0 if none was ever asked for.
+    pub number: u64,
+    /// Only this volume.
+    pub volume: Option<VolumeId>,
+    /// Most bytes per second that this server reads for it; 0: no limit.
+    pub rate: u64,
+}
+
+/// How far a check has come on this server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Progress {
+    /// The check.
+    pub wanted: Wanted,
+    /// Bytes that were checked.
+    pub checked: u64,
+    /// Bytes that there are to check.
+    pub total: u64,
+    /// Bytes that could not be read now.
+    pub unread: u64,
+    /// Damaged blocks that were found.
+    pub damaged: u64,
+    /// Those of them that were mended from a peer.
+    pub mended: u64,
+    /// Other replicas of chunks, with other data than the one here.
+    pub differing: u64,
+    /// Other replicas of chunks that could not be compared, because they did not answer or the chunk was written all the time.
+    pub uncompared: u64,
+    /// Whether the check has ended.
+    pub is_done: bool,
+    /// What remains wrong after this and all other checks, also those in the background.
+    pub unsound: Unsound,
+}
+
+/// The scrubbing of one server.
+pub struct Scrub {
+    copysets: Arc<Copysets>,
+    metrics: Arc<Metrics>,
+    /// Most bytes per second that are read in the background; 0: nothing is.
+    background: u64,
+    wanted: watch::Sender<Wanted>,
+    progress: Mutex<Progress>,
+    findings: Mutex<Findings>,
+}
+
+/// One check under way.
+struct Pass {
+    /// Most bytes per second; 0: no limit.
+    rate: u64,
+    /// When the next read is allowed.
+    free_at: Instant,
+    /// Replicas that did not answer, and until when they are left alone.
+    silent: HashMap<NodeId, Instant>,
+    /// Until when to wait for replicas that still apply their logs again.
+    patient_until: Instant,
+    seen: Seen,
+}
+
+/// What is read of a map to compare it: what was checked, so that a shared slot counts once.
+#[derive(Clone, Copy)]
+struct Read {
+    /// The holes are among them, because another replica may have data there.
+    parts: Parts,
+    bytes: u64,
+}
+
+impl Read {
+    fn of(chunk: &Chunk, runs: &[Range<u32>]) -> Self {
+        let map = chunk.map();
+        let holes = (0..PARTS).filter(|part| map.blocks(*part) == 0);
+        let blocks: u64 = runs.iter().map(|run| chunk.present(run)).sum();
+        Self {
+            parts: runs.iter().flat_map(parts_of).chain(holes).collect(),
+            bytes: blocks * u64::from(CHUNK_BLOCK_BYTES),
+        }
+    }
+}
+
+impl Pass {
+    /// Waits so that reads stay below the rate.
+    async fn take(&mut self, bytes: u64) {
+        if self.rate > 0 {
+            let cost = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
+            self.free_at = self.free_at.max(Instant::now()) + cost;
+            tokio::time::sleep_until(self.free_at).await;
+        }
+    }
+}
+
+impl Scrub {
+    /// Makes the scrubbing of these replicas.
+    pub fn new(copysets: Arc<Copysets>, metrics: Arc<Metrics>, background: u64) -> Arc<Self> {
+        let (wanted, progress) = (watch::Sender::default(), Mutex::default());
+        Arc::new(Self { copysets, metrics, background, wanted, progress, findings: Mutex::default() })
+    }
+
+    /// Asks for a check. It replaces an older one. Asking again for the same one does nothing.
+    pub fn ask(&self, wanted: Wanted) {
+        self.wanted.send_if_modified(|known| {
+            let is_new = wanted.number > known.number;
+            if is_new {
+                *known = wanted;
+            }
+            is_new
+        });
+    }
+
+    /// Returns how far the last check has come that was asked for.
+    pub fn progress(&self) -> Progress {
+        // In this order, a check that has ended comes with all its findings.
+        let progress = *self.lock();
+        Progress { unsound: self.findings().sum(), ..progress }
+    }
+
+    /// Checks until `stop`.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let mut news = self.wanted.subscribe();
+        loop {
+            let wanted = *news.borrow_and_update();
+            let work = async {
+                if wanted.number > 0 && !self.is_done(wanted.number) {
+                    self.check(wanted).await;
+                } else if self.background > 0 {
+                    self.check(Wanted { rate: self.background, ..Wanted::default() }).await;
+                    tokio::time::sleep(PAUSE).await;
+                } else {
+                    std::future::pending::<()>().await;
+                }
+            };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                // A new check ends the one under way.
+                _ = news.changed() => {}
+                () = work => {}
+            }
+        }
+    }
+
+    fn is_done(&self, number: u64) -> bool {
+        let progress = self.progress();
+        progress.wanted.number == number && progress.is_done
+    }
+
+    /// Checks all replicas once.
+    async fn check(&self, wanted: Wanted) {
+        let is_wanted = |volume: VolumeId| wanted.volume.is_none_or(|wanted| wanted == volume);
+        let all = self.copysets.all();
+        let bytes = |copyset: &Copyset| -> u64 {
+            let usage = copyset.shared().store.usage();
+            usage.into_iter().filter(|(volume, _)| is_wanted(*volume)).map(|(_, bytes)| bytes).sum()
+        };
+        let total = all.iter().map(|(_, copyset)| bytes(copyset)).sum();
+        let is_asked = wanted.number > 0;
+        if is_asked {
+            *self.lock() = Progress { wanted, total, ..Progress::default() };
+            tracing::info!(bytes = total, "checking all blocks, as asked");
+        }
+        // After a restart the background check begins elsewhere, so that every replica has its turn.
+        let first = if is_asked || all.is_empty() {
+            0
+        } else {
+            SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.subsec_micros() as usize) % all.len()
+        };
+        let mut pass = Pass {
+            rate: wanted.rate,
+            free_at: Instant::now(),
+            silent: HashMap::new(),
+            patient_until: Instant::now() + REPLAY_LIMIT,
+            seen: Seen::default(),
+        };
+        let mut is_full = wanted.volume.is_none();
+        for at in 0..all.len() {
+            let (id, copyset) = &all[(first + at) % all.len()];
+            // Until the log is applied again, data may be newer than its checksums.
+            // Without a leader, nobody compares the replicas.
+            while !(copyset.is_replayed() && copyset.group().is_in_touch())
+                && Instant::now() < pass.patient_until
+            {
+                tokio::time::sleep(RETRY).await;
+            }
+            if !copyset.is_replayed() {
+                is_full = false;
+                if is_asked {
+                    self.lock().unread += bytes(copyset);
+                }
+                continue;
+            }
+            for chunk in copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume)) {
+                let Some(chunk) = copyset.shared().store.visit(chunk) else { continue };
+                let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
+                self.findings().note(*id, chunk.key(), &found);
+                is_full &= found.unread == 0;
+                self.metrics.scrubbed.inc_by(found.checked);
+                self.metrics.differing.inc_by(found.differing);
+                if is_asked {
+                    let mut progress = self.lock();
+                    progress.checked += found.checked;
+                    progress.unread += found.unread;
+                    progress.damaged += found.damaged;
+                    progress.mended += found.mended;
+                    progress.differing += found.differing;
+                    progress.uncompared += found.uncompared;
+                }
+            }
+        }
+        let exists =
+            |id, chunk| self.copysets.get(id).is_some_and(|copyset| copyset.shared().store.has(chunk));
+        self.findings().end_check(is_full && pass.silent.is_empty(), exists);
+        if is_asked {
+            let mut progress = self.lock();
+            progress.is_done = true;
+            let Progress { checked, unread, damaged, mended, differing, uncompared, .. } = *progress;
+            tracing::info!(checked, unread, damaged, mended, differing, uncompared, "all blocks are checked");
+        }
+    }
+
+    async fn check_chunk(
+        &self,
+        id: CopysetId,
+        copyset: &Copyset,
+        chunk: &Chunk,
+        pass: &mut Pass,
+    ) -> Progress {
+        let mut found = Progress::default();
+        let (runs, parts) = pass.seen.add(chunk.id(), &chunk.map());
+        let read = Read::of(chunk, &runs);
+        for blocks in runs {
+            let bytes = chunk.present(&blocks) * u64::from(CHUNK_BLOCK_BYTES);
+            if bytes == 0 {
+                continue;
+            }
+            pass.take(bytes).await;
+            let bad = match chunk.verify(blocks).await {
+                Ok(bad) => bad,
+                Err(error) => {
+                    tracing::warn!(copyset = %id, chunk = %chunk.key(), %error, "a chunk can not be checked now");
+                    found.unread += bytes;
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+            };
+            for block in bad {
+                found.damaged += 1;
+                self.metrics.checksum_errors.inc();
+                tracing::error!(copyset = %id, chunk = %chunk.key(), block, "a block on the disk is damaged");
+                pass.seen.doubt(block);
+                found.mended += u64::from(copyset.mend(chunk.key(), block).await.is_ok());
+            }
+        }
+        // The usage counts whole parts.
+        let all = parts * u64::from(CHUNK_PART_BYTES);
+        found.checked = all.saturating_sub(found.unread);
+        (found.differing, found.uncompared) = self.compare(id, copyset, chunk.key(), read, pass).await;
+        found
+    }
+
+    /// Compares a chunk with the other replicas. Returns how many have other data, and how many could not be compared. Only the leader
+    /// compares, and a former leader that has found a difference: nobody else can end its finding.
+    async fn compare(
+        &self,
+        id: CopysetId,
+        copyset: &Copyset,
+        chunk: MapId,
+        read: Read,
+        pass: &mut Pass,
+    ) -> (u64, u64) {
+        let status = copyset.group().status();
+        let (mut differing, mut uncompared) = (0, 0);
+        if status.role != Role::Leader && !self.findings().differs(id, chunk) {
+            let is_led = status.leader.is_some() && copyset.group().is_in_touch();
+            return (0, u64::from(!is_led));
+        }
+
+        let mut ours = None;
+        if read.bytes > 0 && status.voters.len() > 1 {
+            pass.take(read.bytes).await;
+            let Ok(hashes) = copyset.hashes(chunk, read.parts).await else { return (0, 1) };
+            ours = Some(hashes);
+        }
+
+        for peer in status.voters.into_iter().filter(|peer| *peer != copyset.group().node()) {
+            if pass.silent.get(&peer).is_some_and(|until| *until > Instant::now()) {
+                uncompared += 1;
+                continue;
+            }
+            // The peer does not limit what it reads for this, so it counts here.
+            pass.take(COMPARE_COST + read.bytes).await;
+            let mut differs = timeout(COMPARE_LIMIT, checksums_differ(copyset, chunk, peer)).await;
+            let by = if differs == Ok(true) { "checksums" } else { "bytes" };
+            if let (Ok(false), Some(ours)) = (&differs, &ours) {
+                differs = timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours)).await;
+            }
+            match differs {
+                Ok(false) => {}
+                Ok(true) => {
+                    differing += 1;
+                    tracing::error!(
+                        copyset = %id, %chunk, %peer, by,
+                        "a chunk has other data on another replica, although both match their checksums: the replica that differs \
+                         from all others is wrong, have its chunkserver filled again"
+                    );
+                }
+                Err(_) => {
+                    uncompared += 1;
+                    if !copyset.reaches(peer).await {
+                        pass.silent.insert(peer, Instant::now() + SILENT);
+                    }
+                }
+            }
+        }
+        (differing, uncompared)
+    }
+
+    fn findings(&self) -> MutexGuard<'_, Findings> {
+        self.findings.lock().expect("no panic under the lock")
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().expect("no panic under the lock")
+    }
+}

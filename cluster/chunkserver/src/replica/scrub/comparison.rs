@@ -1,0 +1,104 @@
+//! Compares a chunk with another replica while both go on applying the log.
+//!
+//! Called by [`super::Scrub`], which limits the time. Must not know: what follows from a difference.
+//!
+//! Two replicas can be compared only at one log position. So a difference counts only if the chunk did not change here between a position
+//! that the peer had reached before it looked, and one that the peer had not passed after that (`replicas_identical`).
+//!
+//! Checksums are compared first, which needs no data. Equal ones do not prove equal data, so the bytes follow.
+
+use crate::replica::copyset::Copyset;
+use crate::replica::repair::{Hashes, Progress};
+use crate::store::MapId;
+use crate::store::chunk::PIECE_BLOCKS;
+use crate::store::map::{PART_BLOCKS, Parts};
+use spline_raft::NodeId;
+use spline_types::Fault;
+use std::time::Duration;
+
+/// How often to check during the comparison whether the replicas can be compared.
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// Pause after a peer has failed to read its parts.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// Whether a peer has other checksums at the same log position. Waits until both can tell.
+pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: NodeId) -> bool {
+    loop {
+        let before = until_known(|| copyset.look(chunk)).await;
+        let theirs = loop {
+            let theirs = until_known(|| copyset.peek(peer, chunk)).await;
+            if theirs.digest == before.digest {
+                return false;
+            }
+            if theirs.progress.applied >= before.progress.begun {
+                break theirs;
+            }
+            tokio::time::sleep(LOOK_AGAIN).await;
+        };
+        let after = loop {
+            let after = until_known(|| copyset.look(chunk)).await;
+            if after.progress.applied >= theirs.progress.begun {
+                break after;
+            }
+            tokio::time::sleep(LOOK_AGAIN).await;
+        };
+        // The digest alone does not tell that it was not written meanwhile: a discard and a write can bring the same one back.
+        let changed = copyset.shared().changed(chunk.chunk);
+        let is_unchanged = chunk.is_kept() || changed.iter().all(|index| *index <= before.progress.applied);
+        if is_unchanged && after.digest == before.digest {
+            return true;
+        }
+    }
+}
+
+/// Whether a peer has other bytes in one of the parts that are hashed in `ours`. Waits until both can tell. Only parts that seem to differ
+/// are read again.
+pub(super) async fn bytes_differ(copyset: &Copyset, chunk: MapId, peer: NodeId, ours: &Hashes) -> bool {
+    let mut ours = ours.clone();
+    loop {
+        // So that the peer does not read in vain.
+        let before = ours.progress;
+        until_known(|| async {
+            copyset.peek(peer, chunk).await.filter(|peek| peek.progress.applied >= before.begun)
+        })
+        .await;
+
+        let parts: Parts = ours.parts.iter().map(|(part, _)| *part).collect();
+        let theirs = match copyset.hashes_of(peer, chunk, parts).await {
+            Ok(theirs) => theirs,
+            // An older build can only be compared by its checksums.
+            Err(Fault::Invalid(_)) => return false,
+            Err(_) => {
+                tokio::time::sleep(ASK_AGAIN).await;
+                continue;
+            }
+        };
+        let differing = ours.differing(&theirs);
+        if differing.is_empty() {
+            return false;
+        }
+
+        while Progress::of(copyset.shared(), &copyset.group().status()).applied < theirs.progress.begun {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        let changed = copyset.shared().changed(chunk.chunk);
+        let is_unchanged = |part: usize| {
+            chunk.is_kept() || changed[part / (PIECE_BLOCKS / PART_BLOCKS) as usize] <= before.applied
+        };
+        if theirs.progress.applied >= before.begun && differing.iter().any(is_unchanged) {
+            return copyset.shared().store.has(chunk);
+        }
+
+        tokio::time::sleep(LOOK_AGAIN).await;
+        ours = until_known(|| async { copyset.hashes(chunk, differing).await.ok() }).await;
+    }
+}
+
+async fn until_known<T, F: Future<Output = Option<T>>>(look: impl Fn() -> F) -> T {
+    loop {
+        match look().await {
+            Some(known) => return known,
+            None => tokio::time::sleep(LOOK_AGAIN).await,
+        }
+    }
+}

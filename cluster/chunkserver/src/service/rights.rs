@@ -1,0 +1,121 @@
+//! What the other end of a connection may ask of this chunkserver. The service asks here for each frame.
+//!
+//! Must not know: how a request is carried out.
+
+use crate::replica::registry::Copysets;
+use spline_trust::{Peer, Refusal, Role, Trust};
+use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, CopysetId};
+use spline_wire::Identity;
+use spline_wire::access::{check_id, role_of};
+
+/// The roles that may connect.
+pub const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker];
+
+/// What an admitted peer may do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rights {
+    /// Root, this server's user, or a host that may speak plain text. Nothing proves its id, so a check would only cost.
+    All,
+    /// Chunk requests.
+    Gateway,
+    /// Those of a backup and a flatten: it reads snapshots and fills clones.
+    Worker,
+    /// Raft, and a look at a replica to mend or compare its own, in the copysets of which it is a member.
+    Chunkserver(ChunkserverId),
+}
+
+/// Why a request is refused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Denial {
+    /// The request is one of the other role.
+    #[error(
+        "only gateways may read and change chunks, workers may read snapshots and fill clones, and only chunkservers may speak raft"
+    )]
+    WrongRole,
+    /// The sender has no replica of the copyset.
+    #[error(
+        "the sender is not known as a member of the copyset; that is normal for some seconds after a replica has moved"
+    )]
+    ForeignGroup,
+}
+
+impl Denial {
+    /// The label `reason` of the counter.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::WrongRole => "wrong_role",
+            Self::ForeignGroup => "foreign_group",
+        }
+    }
+}
+
+impl Rights {
+    /// The rights of a peer that greets as `from`. Counts a refusal.
+    ///
+    /// # Errors
+    /// What to tell a peer that is not what it claims.
+    pub fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
+        let role = match role_of(from) {
+            // A worker greets as a gateway does.
+            Role::Gateway if !peer.may_act_as(Role::Gateway) && peer.may_act_as(Role::Worker) => Role::Worker,
+            role => role,
+        };
+        if !peer.may_act_as(role) {
+            trust.refuse(Refusal::WrongRole, peer.address);
+            return Err(peer.why_not(role));
+        }
+        let rights = match (peer.host(), role) {
+            (None, _) => Self::All,
+            (Some(_), Role::Gateway) => Self::Gateway,
+            (Some(_), Role::Worker) => Self::Worker,
+            (Some(_), _) => Self::Chunkserver(ChunkserverId::new(from.party.id)),
+        };
+        rights.hold(trust, peer).map(|()| rights)
+    }
+
+    /// Checks that the peer still has these rights. Counts a refusal.
+    ///
+    /// # Errors
+    /// If its id does not belong to its host.
+    pub fn hold(self, trust: &Trust, peer: &Peer) -> Result<(), String> {
+        if let Self::Chunkserver(id) = self { check_id(trust, peer, id.get()) } else { Ok(()) }
+    }
+
+    /// Checks a chunk request.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    pub fn may_ask(self, copysets: &Copysets, command: &ChunkCommand) -> Result<(), Denial> {
+        match self {
+            Self::All | Self::Gateway => Ok(()),
+            Self::Chunkserver(_) if command.op == ChunkOp::Peek => {
+                self.may_take_part(copysets, command.copyset)
+            }
+            Self::Worker if is_for_workers(command) => Ok(()),
+            Self::Chunkserver(_) | Self::Worker => Err(Denial::WrongRole),
+        }
+    }
+
+    /// Checks a message of raft.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    pub fn may_take_part(self, copysets: &Copysets, copyset: CopysetId) -> Result<(), Denial> {
+        match self {
+            Self::All => Ok(()),
+            Self::Gateway | Self::Worker => Err(Denial::WrongRole),
+            Self::Chunkserver(id) if copysets.get(copyset).is_some_and(|here| here.is_shared_with(id)) => {
+                Ok(())
+            }
+            Self::Chunkserver(_) => Err(Denial::ForeignGroup),
+        }
+    }
+}
+
+/// Whether a request needs no session, so that it neither fences a guest nor overwrites its data.
+fn is_for_workers(command: &ChunkCommand) -> bool {
+    match command.op {
+        ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes => command.view.snapshot,
+        op => matches!(op, ChunkOp::Fill | ChunkOp::Cover),
+    }
+}

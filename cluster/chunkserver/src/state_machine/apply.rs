@@ -1,0 +1,127 @@
+//! What each command does to the fence and to the chunks.
+//!
+//! Called by the state machine, for one entry at a time. Must not know: checkpoints, raft snapshots.
+
+use super::{CopysetMachine, Shared, Work, patiently};
+use crate::state_machine::blobs;
+use crate::state_machine::command::{Command, decode_eras, fits};
+use crate::state_machine::fence::FenceTable;
+use crate::store::Merge;
+use crate::store::chunk_store::{Change, Placed};
+use spline_raft::{LogCommand, LogPosition};
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Epoch, Era, Fault, Invalid, VolumeId};
+use std::any::Any;
+use std::io;
+use std::sync::atomic::Ordering;
+
+/// The outer error stops the replica. The inner one is the answer, which is equal on all replicas.
+type Applied = io::Result<Result<(), Fault>>;
+
+impl CopysetMachine {
+    /// Reads what the changes of a batch need, all at once. One after the other, each would wait for the disk.
+    pub(super) async fn read_ahead(&self, batch: &[(LogPosition, LogCommand)]) {
+        let mut misses = Vec::new();
+        for (_, logged) in batch {
+            if let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) {
+                misses.extend(self.shared.misses(&command));
+            }
+        }
+        self.shared.read_ahead(misses).await;
+    }
+
+    pub(super) async fn apply_one(&self, position: LogPosition, logged: &LogCommand) -> Applied {
+        let invalid = |why| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("log entry is not a command: {why} position={position}"),
+            )
+        };
+        match Command::decode(&logged.meta).map_err(invalid)? {
+            Command::Chunk(command) => self.change(position.index, command, logged).await,
+            Command::Fence { volume, epoch } => Ok(self.fence(|fence| fence.advance(volume, epoch))),
+            Command::DeleteVolume(volume) => {
+                self.fence(|fence| fence.delete(volume));
+                self.shared.ages().forget(volume);
+                self.free(move |shared| shared.store.delete_volume(volume))
+            }
+            Command::Seal { volume, era } => {
+                self.fence(|fence| fence.enter(volume, era));
+                self.shared.metrics.seals.inc();
+                Ok(Ok(()))
+            }
+            Command::Living { volume, before } => {
+                let eras = decode_eras(&logged.payload).map_err(invalid)?;
+                // The fence comes first: a reader that misses a map must find its snapshot dead.
+                let living = self.fence(|fence| fence.narrow(volume, before, &eras));
+                self.free(move |shared| shared.store.drop_dead(volume, |era| living.newest_before(era)))
+            }
+            Command::RollBack { volume, snapshot, epoch, era } => {
+                self.roll_back(position.index, volume, snapshot, epoch, era)
+            }
+        }
+    }
+
+    async fn change(&self, index: u64, command: ChunkCommand, logged: &LogCommand) -> Applied {
+        let shared = &self.shared;
+        if !command.op.modifies() || !fits(&command, logged.payload.len()) {
+            return Ok(Err(Fault::Invalid(Invalid::Flags)));
+        }
+        let now = match self.fence(|fence| fence.admit(&command)) {
+            Ok(now) => now,
+            Err(fault) => {
+                shared.metrics.fenced.inc();
+                return Ok(Err(fault));
+            }
+        };
+        // A discard of a whole empty volume must not take memory.
+        if command.op != ChunkOp::Discard || command.view.layered || shared.store.has(command.chunk) {
+            shared.ages().note(command.chunk, command.range, index);
+        }
+        let replaying = index <= shared.replay_until.load(Ordering::Acquire);
+        let merge = if replaying { shared.replay } else { Merge::Verified };
+        let change =
+            Change { command: &command, payload: &logged.payload, placed: placed(logged), now, merge };
+
+        let io = &shared.store.disk().io;
+        let carry_out = || async {
+            io.until_room(false).await?;
+            io.retry(|| shared.store.carry_out(&change)).await
+        };
+        patiently(shared, Work::Entry, carry_out).await
+    }
+
+    fn roll_back(&self, index: u64, volume: VolumeId, snapshot: Era, epoch: Epoch, era: Era) -> Applied {
+        let now = match self.fence(|fence| fence.begin_rollback(volume, snapshot, epoch, era)) {
+            Ok(Some(now)) => now,
+            other => return Ok(other.map(drop)),
+        };
+        for chunk in self.shared.store.chunks_of(volume) {
+            if self.shared.store.roll_back(chunk, snapshot, now) {
+                self.shared.ages().note(chunk, ChunkRange::whole(), index);
+            }
+        }
+        self.shared.metrics.rollbacks.inc();
+        self.shared.freed.notify_one();
+        Ok(Ok(()))
+    }
+
+    /// Runs work that removes maps, and asks for the checkpoint that frees their slots.
+    fn free(&self, remove: impl FnOnce(&Shared)) -> Applied {
+        let before = self.shared.store.ending();
+        remove(&self.shared);
+        if self.shared.store.ending() > before {
+            self.shared.freed.notify_one();
+        }
+        Ok(Ok(()))
+    }
+
+    fn fence<T>(&self, change: impl FnOnce(&mut FenceTable) -> T) -> T {
+        change(&mut self.shared.fence.write().expect("no panic under the lock"))
+    }
+}
+
+/// The whole parts of an entry's data, if the log has put them into slots.
+fn placed(logged: &LogCommand) -> Option<Placed<'_>> {
+    let parts = (&**logged.apart.get()?.1 as &dyn Any).downcast_ref::<blobs::Parts>()?;
+    Some(Placed { first: parts.first, slots: &parts.slots, sums: &parts.sums })
+}

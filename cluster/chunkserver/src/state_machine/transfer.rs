@@ -1,0 +1,257 @@
+//! Copies a replica's chunks to another server: manifest and items.
+//!
+//! Called by raft through the state machine. Must not know: the network, throttling.
+//!
+//! The manifest names every chunk with digests of its pieces, and their [ages](super::transfer::freshness). The receiver asks only for
+//! pieces that differ or are newer than its own, so an interrupted copy continues where it stopped. Arriving data is
+//! collected in [`super::transfer::incoming`], and replaces the old state at once when everything is durable.
+//! So old log entries that are applied meanwhile never touch new content. The fence comes with its position, which is
+//! compared with raft's. [`source`] sends, [`shared_slots`] sees to it that a slot is sent once, [`manifest`] has the formats.
+
+pub mod freshness;
+pub mod incoming;
+mod manifest;
+mod shared_slots;
+mod source;
+
+pub use source::Source;
+
+use super::checkpoint::{Meta, boot_id};
+use super::{Shared, index_of};
+use crate::blocking::{blocking, to_completion};
+use crate::state_machine::fence::FenceTable;
+use crate::store::chunk::{PIECE_BLOCKS, PIECES};
+use crate::store::{Chunk, MapId, Maps, StoreError};
+use bytes::Bytes;
+use freshness::{Ages, Changed};
+use futures_util::future::BoxFuture;
+use incoming::Incoming;
+use manifest::{Entry, Manifest, decode_item};
+use shared_slots::Recipe;
+use spline_raft::{Checkpoint, LogPosition, SnapshotSink};
+use spline_types::{ChunkId, Level};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex};
+
+/// A snapshot that was received completely.
+pub struct Staged {
+    /// The position that it covers.
+    pub position: Option<LogPosition>,
+    /// The fence at that position.
+    pub fence: FenceTable,
+    /// When its pieces were last changed.
+    pub ages: Ages,
+    /// The number of its transfer.
+    transfer: u64,
+    recipes: BTreeMap<MapId, Recipe>,
+}
+
+impl Staged {
+    /// Makes the snapshot durable and puts it in the place of the old state. May be called again after an error.
+    ///
+    /// # Errors
+    /// If another transfer has begun since, or if the disk fails or is full.
+    pub async fn adopt(&self, shared: &Arc<Shared>, checkpoint: &Checkpoint) -> Result<(), StoreError> {
+        let mut incoming = shared.incoming().await;
+        incoming.check(self.transfer)?;
+        let maps = self.put_together(incoming.persist(&shared.store).await?)?;
+
+        let Checkpoint { position, membership } = checkpoint.clone();
+        let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
+        let (to, ages) = (Arc::clone(shared), self.ages.clone());
+        let (meta, ages) = blocking(move || to.record_snapshot(&meta, &ages).map(|()| (meta, ages))).await?;
+
+        let (mut chunks, mut shares) = (incoming.take(&shared.dir).await?, Vec::new());
+        for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
+            shared.store.disk().slabs.add_names(map.slots().map(|(_, slot)| slot));
+            shares.extend(chunks.insert(*key, shared.store.chunk(*key, Arc::clone(map))));
+        }
+        shares.iter().for_each(|share| shared.store.drop_spare(share));
+        shared.store.replace(chunks);
+        *shared.ages() = ages;
+        Ok(())
+    }
+
+    /// Replaces the shares among the maps that have arrived.
+    fn put_together(&self, mut maps: Maps) -> io::Result<Maps> {
+        let shares: Vec<_> = maps.values().cloned().collect();
+        for (number, (key, map)) in maps.iter_mut().enumerate() {
+            if let Some(recipe) = self.recipes.get(key) {
+                let lacking = || invalid(format!("a snapshot lacks blocks of one of its maps: chunk={key}"));
+                *map = Arc::new(recipe.follow(&shares[..=number]).ok_or_else(lacking)?);
+            }
+        }
+        Ok(maps)
+    }
+}
+
+/// The receiving side.
+pub struct Sink {
+    shared: Arc<Shared>,
+    staged: Arc<Mutex<Option<Staged>>>,
+    work: Arc<tokio::sync::Mutex<Gathering>>,
+}
+
+#[derive(Default)]
+struct Gathering {
+    manifest: Manifest,
+    transfer: u64,
+    /// Chunks that are being received, each with one bit for each missing piece.
+    partial: BTreeMap<MapId, u32>,
+}
+
+impl Sink {
+    /// Makes a receiver that stores its result in `staged`.
+    pub fn new(shared: Arc<Shared>, staged: Arc<Mutex<Option<Staged>>>) -> Self {
+        Self { shared, staged, work: Arc::default() }
+    }
+}
+
+impl SnapshotSink for Sink {
+    fn begin(&mut self, manifest: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
+        let shared = Arc::clone(&self.shared);
+        let work = Arc::clone(&self.work);
+        Box::pin(to_completion(async move {
+            let manifest = Manifest::decode(&manifest, shared.copyset)
+                .map_err(|why| invalid(format!("snapshot manifest: {why}")))?;
+            let (gathering, wanted) = begin(&shared, manifest).await?;
+            *work.lock().await = gathering;
+            Ok(wanted)
+        }))
+    }
+
+    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        let shared = Arc::clone(&self.shared);
+        let work = Arc::clone(&self.work);
+        Box::pin(to_completion(async move { work.lock().await.take_item(&shared, item, &data).await }))
+    }
+
+    fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(to_completion(async move {
+            let gathering = std::mem::take(&mut *self.work.lock().await);
+            if let Some(id) = gathering.partial.keys().next() {
+                return Err(invalid(format!("snapshot ended before it was received completely: chunk={id}")));
+            }
+            let Gathering { manifest: Manifest { position, fence, chunks }, transfer, .. } = gathering;
+            let ages = Ages::since(
+                index_of(position),
+                chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk).filter_map(ages_of),
+            );
+            let recipes = chunks.into_iter().filter_map(|entry| Some((entry.id, entry.recipe?))).collect();
+            self.shared.incoming().await.check(transfer)?;
+            *self.staged.lock().expect("no panic under the lock") =
+                Some(Staged { position, fence, ages, transfer, recipes });
+            Ok(())
+        }))
+    }
+}
+
+/// The ages of a chunk. Each of its entries tells those of its own pieces.
+fn ages_of(family: &[Entry]) -> Option<(ChunkId, Changed)> {
+    let newest = |one: Changed, other: Changed| std::array::from_fn(|piece| one[piece].max(other[piece]));
+    Some((family.first()?.id.chunk, family.iter().filter_map(|entry| entry.changed).reduce(newest)?))
+}
+
+/// Compares the manifest with the chunks that are here, and returns the missing items.
+async fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec<u32>)> {
+    let mut incoming = shared.incoming().await;
+    // What has arrived keeps its position until all of it was compared, because that may fail.
+    let before = incoming.position();
+    incoming.begin(before.or(manifest.position).min(manifest.position), &shared.dir).await?;
+    if before > manifest.position && manifest.level().max(shared.level()) >= Level::SNAPSHOTS {
+        // It may be of a later era than this snapshot.
+        incoming.keep_only(&BTreeSet::new(), &shared.store);
+    }
+    let mut partial = BTreeMap::new();
+    let mut wanted = Vec::new();
+    for (number, entry) in (0u32..).zip(&manifest.chunks) {
+        let missing = prepare(shared, &mut incoming, entry).await?;
+        if missing != 0 {
+            partial.insert(entry.id, missing);
+            wanted.extend(
+                (0..PIECES).filter(|piece| (missing >> piece) & 1 == 1).map(|piece| number * PIECES + piece),
+            );
+        }
+    }
+    incoming.keep_only(&manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), &shared.store);
+    let transfer = incoming.begin(manifest.position, &shared.dir).await?;
+    incoming.save(&shared.store, &shared.dir, shared.copyset).await?;
+    Ok((Gathering { manifest, transfer, partial }, wanted))
+}
+
+/// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece that it lacks.
+async fn prepare(shared: &Shared, incoming: &mut Incoming, entry: &Entry) -> Result<u32, StoreError> {
+    let (store, applied) = (&shared.store, shared.ages().applied);
+    let living = MapId::from(entry.id.chunk);
+    let mut best = (store.chunk(entry.id, Arc::default()), entry.pieces);
+    // A map that is not kept here yet stems from the living one.
+    let arrived = incoming.get(entry.id).or(incoming.get(living)).cloned();
+    let stored = store.get(entry.id).or_else(|| store.get(living));
+    let mut outcome = Ok(());
+    for (chunk, index) in [(arrived.as_deref(), index_of(incoming.position())), (stored.as_deref(), applied)]
+    {
+        let Some(chunk) = chunk.filter(|_| best.1 != 0) else { continue };
+        match usable(shared, entry, chunk, index).await {
+            Ok(other) if other.1.count_ones() < best.1.count_ones() => {
+                store.drop_spare(&std::mem::replace(&mut best, other).0)
+            }
+            Ok((other, _)) => store.drop_spare(&other),
+            Err(error) => outcome = Err(error),
+        }
+    }
+    incoming.put(best.0, store);
+    outcome.map(|()| best.1)
+}
+
+/// Returns those pieces of `chunk` that the entry has too, and one bit for each that is left. The chunk has all changes up to `index`.
+async fn usable(
+    shared: &Shared,
+    entry: &Entry,
+    chunk: &Chunk,
+    index: u64,
+) -> Result<(Arc<Chunk>, u32), StoreError> {
+    let copy = Arc::new(chunk.excerpt(entry.id, entry.recipe.iter().flat_map(Recipe::borrowed)));
+    // A kept map never changes.
+    let index = if chunk.key().is_kept() { u64::MAX } else { index };
+    let wrong = entry.wrong_in(&copy, index).await.inspect_err(|_| shared.store.drop_spare(&copy))?;
+    // Whatever stays here counts as up to date in the next transfer.
+    for piece in (0..PIECES).filter(|piece| (wrong >> piece) & 1 == 1) {
+        copy.give_up(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
+    }
+    Ok((copy, wrong & entry.pieces))
+}
+
+impl Gathering {
+    async fn take_item(&mut self, shared: &Shared, item: u32, bytes: &Bytes) -> io::Result<()> {
+        let piece = item % PIECES;
+        let entry = self.manifest.chunks.get((item / PIECES) as usize);
+        let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
+        // An item that arrives twice is harmless.
+        let Some(missing) = self.partial.get_mut(&id) else { return Ok(()) };
+        let (sums, data) =
+            decode_item(bytes, piece).map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
+        let mut incoming = shared.incoming().await;
+        incoming.check(self.transfer)?;
+        let Some(chunk) = incoming.get(id) else { return Ok(()) };
+
+        let io = &shared.store.disk().io;
+        io.until_room(true).await?;
+        chunk.clear_blocks(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
+        io.retry(|| chunk.import(&sums, bytes.slice_ref(data))).await?;
+
+        *missing &= !(1 << piece);
+        if *missing == 0 {
+            self.partial.remove(&id);
+            incoming.arrived(&shared.store, &shared.dir, shared.copyset).await?;
+        }
+        Ok(())
+    }
+}
+
+fn invalid(why: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+#[cfg(test)]
+mod tests;

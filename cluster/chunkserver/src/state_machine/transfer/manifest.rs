@@ -1,0 +1,221 @@
+//! The bytes of a snapshot: its manifest and its items.
+//!
+//! Written by [`super::Source`], read by [`super::Sink`]. Must not know: where data lies.
+//!
+//! Manifest, little-endian: version u32 | copyset u32 | has position u8 | term u64 | node u64 | index u64 | fence | chunk
+//! count u32, (volume u64, index u32, 0 u64, digest u64, pieces u32)* | for each chunk, one digest u32 for each of its pieces |
+//! likewise the index u64 of each piece's last change | crc32c u32. Builds that do not know the last two lists ignore them, and
+//! leave them out.
+//!
+//! Version 2 has the era until which a map is kept in place of the 0. Before the checksum it has: the fence's eras | for each chunk,
+//! whether it has a recipe u8, and the [recipe](super::shared_slots). It is written only if there is any of these.
+//!
+//! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum u32)* | data of the blocks.
+//! Blocks that are not there are not sent.
+
+use super::shared_slots::Recipe;
+use crate::state_machine::checkpoint::{
+    put_chunk, put_count, put_eras, put_fence, put_position, take_chunk, take_count, take_eras, take_fence,
+    take_position,
+};
+use crate::state_machine::fence::FenceTable;
+use crate::state_machine::transfer::freshness::Changed;
+use crate::store::checksum::crc32c;
+use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES};
+use crate::store::{Chunk, MapId, StoreError};
+use bytes::{Buf, BufMut, Bytes};
+use spline_raft::LogPosition;
+use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::{CopysetId, Era, Level, Versions};
+
+/// Versions of manifest and items.
+const VERSIONS: Versions = Versions::new(&[
+    (ERAS, Level::SNAPSHOTS), // kept maps, recipes
+    (1, Level::FIRST),        // pieces of 128 blocks
+]);
+const ERAS: u32 = 2;
+/// Bytes that a chunk takes in the manifest.
+const ENTRY_BYTES: usize = 32;
+
+/// The content of an item: number and checksum of each block, and the data of all.
+type Item<'a> = (Vec<(u32, u32)>, &'a [u8]);
+
+/// One chunk of a manifest, or the share of one map.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Entry {
+    pub(super) id: MapId,
+    pub(super) digest: u64,
+    /// One bit for each piece that has any block.
+    pub(super) pieces: u32,
+    /// The digests of the pieces; 0 if the sender does not tell them.
+    pub(super) digests: [u32; PIECES as usize],
+    /// `None` if the sender does not tell it. All pieces are sent then, because equal digests prove nothing.
+    pub(super) changed: Option<Changed>,
+    /// `None` if the pieces are the whole chunk.
+    pub(super) recipe: Option<Recipe>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Manifest {
+    pub(super) position: Option<LogPosition>,
+    pub(super) fence: FenceTable,
+    pub(super) chunks: Vec<Entry>,
+}
+
+impl Entry {
+    /// Returns one bit for each piece of `chunk` that may differ from the sender's. The chunk has all changes up to `index`.
+    pub(super) async fn wrong_in(&self, chunk: &Chunk, index: u64) -> Result<u32, StoreError> {
+        if chunk.parts() == 0 {
+            return Ok(self.pieces);
+        }
+        let here = chunk.summary().await?.pieces;
+        let is_wrong = |piece: &usize| {
+            self.digests[*piece] != here[*piece]
+                || ((self.pieces >> piece) & 1 == 1
+                    && (self.digests[*piece] == 0
+                        || self.changed.is_none_or(|changed| changed[*piece] > index)))
+        };
+        Ok((0..PIECES as usize).filter(is_wrong).fold(0, |bits, piece| bits | 1 << piece))
+    }
+
+    /// The pieces that have any block.
+    fn present(&self) -> impl Iterator<Item = u32> + use<> {
+        let pieces = self.pieces;
+        (0..PIECES).filter(move |piece| (pieces >> piece) & 1 == 1)
+    }
+}
+
+impl Manifest {
+    /// The first level that has everything in it.
+    pub(super) fn level(&self) -> Level {
+        let is_plain = self.fence.eras().is_empty() && self.chunks.iter().all(|entry| entry.recipe.is_none());
+        if is_plain { Level::FIRST } else { Level::SNAPSHOTS }
+    }
+
+    pub(super) fn encode(&self, copyset: CopysetId) -> Bytes {
+        let version = VERSIONS.at(self.level());
+        let mut out = Vec::new();
+        out.put_u32_le(version);
+        out.put_u32_le(copyset.get());
+        put_position(&mut out, self.position);
+        put_fence(&mut out, &self.fence);
+        put_count(&mut out, self.chunks.len());
+        for entry in &self.chunks {
+            put_chunk(&mut out, entry.id.chunk);
+            out.put_u64_le(if entry.id.is_kept() { entry.id.until.get() } else { 0 });
+            out.put_u64_le(entry.digest);
+            out.put_u32_le(entry.pieces);
+        }
+        for entry in &self.chunks {
+            entry.present().for_each(|piece| out.put_u32_le(entry.digests[piece as usize]));
+        }
+        for entry in &self.chunks {
+            entry.present().for_each(|piece| {
+                out.put_u64_le(entry.changed.map_or(u64::MAX, |changed| changed[piece as usize]))
+            });
+        }
+        if version >= ERAS {
+            put_eras(&mut out, &self.fence);
+            for entry in &self.chunks {
+                out.put_u8(entry.recipe.is_some().into());
+                entry.recipe.iter().for_each(|recipe| recipe.encode(&mut out));
+            }
+        }
+        let crc = crc32c(&out);
+        out.put_u32_le(crc);
+        out.into()
+    }
+
+    pub(super) fn decode(bytes: &[u8], copyset: CopysetId) -> Result<Self, String> {
+        let (mut body, crc) = bytes.split_last_chunk::<4>().ok_or("too short")?;
+        let short = |_| "too short".to_owned();
+        let version = body.try_get_u32_le().map_err(short)?;
+        let Some(version) = VERSIONS.read(version) else {
+            return Err(format!(
+                "unknown version, upgrade this chunkserver: version={version} known={VERSIONS:?}"
+            ));
+        };
+        if crc32c(&bytes[..bytes.len() - 4]) != u32::from_le_bytes(*crc) {
+            return Err("checksum does not match".into());
+        }
+        let found = body.try_get_u32_le().map_err(short)?;
+        if found != copyset.get() {
+            return Err(format!("of another copyset: found={found} expected={copyset}"));
+        }
+        let position = take_position(&mut body)?;
+        let mut fence = take_fence(&mut body)?;
+        let mut chunks = (0..take_count(&mut body, ENTRY_BYTES)?)
+            .map(|_| {
+                let chunk = take_chunk(&mut body)?;
+                let id = match body.get_u64_le() {
+                    until @ 1.. if version >= ERAS => MapId { chunk, until: Era::new(until) },
+                    _ => chunk.into(),
+                };
+                let digest = body.get_u64_le();
+                Ok(Entry {
+                    id,
+                    digest,
+                    pieces: body.get_u32_le(),
+                    digests: [0; PIECES as usize],
+                    changed: None,
+                    recipe: None,
+                })
+            })
+            .collect::<Result<Vec<Entry>, String>>()?;
+        if !body.is_empty() {
+            for entry in &mut chunks {
+                for piece in entry.present() {
+                    entry.digests[piece as usize] = body.try_get_u32_le().map_err(short)?;
+                }
+            }
+        }
+        if !body.is_empty() {
+            for entry in &mut chunks {
+                for piece in entry.present() {
+                    entry.changed.get_or_insert_default()[piece as usize] =
+                        body.try_get_u64_le().map_err(short)?;
+                }
+            }
+        }
+        if version >= ERAS {
+            take_eras(&mut body, &mut fence)?;
+            for family in chunks.chunk_by_mut(|one, next| one.id.chunk == next.id.chunk) {
+                for (older, entry) in family.iter_mut().enumerate() {
+                    if body.try_get_u8().map_err(short)? != 0 {
+                        entry.recipe = Some(Recipe::decode(&mut body, older)?);
+                    }
+                }
+            }
+        }
+        Ok(Self { position, fence, chunks })
+    }
+}
+
+pub(super) fn encode_item(Blocks { sums, data }: &Blocks) -> Bytes {
+    let mut out = Vec::with_capacity(4 + sums.len() * (8 + CHUNK_BLOCK_BYTES as usize));
+    put_count(&mut out, sums.len());
+    for (block, sum) in sums {
+        out.put_u32_le(*block);
+        out.put_u32_le(*sum);
+    }
+    data.iter().for_each(|piece| out.put_slice(piece));
+    out.into()
+}
+
+pub(super) fn decode_item(mut item: &[u8], piece: u32) -> Result<Item<'_>, String> {
+    let count = take_count(&mut item, 8 + CHUNK_BLOCK_BYTES as usize)?;
+    let (mut heads, data) = item.split_at(count * 8);
+    if data.len() != count * CHUNK_BLOCK_BYTES as usize {
+        return Err(format!("item has the wrong length: blocks={count} bytes={}", data.len()));
+    }
+    let blocks = piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS;
+    let sums = (0..count).map(|_| {
+        let block = heads.get_u32_le();
+        let sum = heads.get_u32_le();
+        blocks
+            .contains(&block)
+            .then_some((block, sum))
+            .ok_or_else(|| format!("block is not of this piece: block={block} piece={piece}"))
+    });
+    Ok((sums.collect::<Result<_, _>>()?, data))
+}

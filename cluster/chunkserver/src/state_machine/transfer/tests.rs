@@ -1,0 +1,318 @@
+//! Copies of replicas amid cuts, fills, lists and rollbacks. A copy must end as a replica that has applied the whole log.
+
+use super::*;
+use crate::metrics::Metrics;
+use crate::state_machine::command::{Command, encode_eras};
+use crate::state_machine::{CopysetMachine, Found};
+use crate::store::Disk;
+use crate::store::history::History;
+use crate::store::map::{Map, Slot};
+use crate::store::slot_io::tests::{Running, wait};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use spline_raft::{LogCommand, SnapshotSource, StateMachine};
+use spline_types::{
+    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View, VolumeId,
+};
+use tempfile::TempDir;
+
+const COPYSET: CopysetId = CopysetId::new(4);
+/// The volume that is a clone.
+const CLONE: u64 = 2;
+/// Two blocks of one part, another part, and another piece.
+const BLOCKS: [u32; 4] = [110, 111, 112, 128];
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Change(ChunkOp, u32),
+    Cut,
+    /// Deletes the n-th snapshot.
+    Delete(usize),
+    RollBack(usize),
+}
+
+/// A log, and for each volume how often its era has ended and which snapshots live.
+#[derive(Default)]
+struct Log {
+    entries: Vec<LogCommand>,
+    volumes: BTreeMap<u64, (u64, Vec<Era>)>,
+}
+
+impl Log {
+    fn add(&mut self, id: u64, event: Event) {
+        let (number, volume) = (self.entries.len() as u64 + 1, VolumeId::new(id));
+        let (ended, living) = self.volumes.entry(id).or_default();
+        let (era, epoch) = (Era::new(*ended + 1), Epoch::new(number));
+        let (command, payload) = match event {
+            Event::Change(op, block) => {
+                // Ends with its own crc, so that all versions of a block have one checksum.
+                let mut data = vec![number as u8; 4092];
+                data.extend(crate::store::checksum::crc32c(&data).to_le_bytes());
+                let command = ChunkCommand {
+                    copyset: COPYSET,
+                    chunk: ChunkId { volume, index: ChunkIndex::default() },
+                    op,
+                    range: ChunkRange::new(block * 4096, 4096).expect("inside"),
+                    fence: FenceTag { epoch, seq: Seq::new(1), floor: Seq::new(1) },
+                    view: View { era, snapshot: false, layered: id == CLONE },
+                };
+                (Command::Chunk(command), if op == ChunkOp::Discard { Bytes::new() } else { data.into() })
+            }
+            Event::Delete(nth) if nth < living.len() => {
+                living.remove(nth);
+                (Command::Living { volume, before: era }, encode_eras(living))
+            }
+            Event::RollBack(nth) if nth < living.len() => {
+                *ended += 1;
+                (
+                    Command::RollBack { volume, snapshot: living[nth], epoch, era: Era::new(*ended + 1) },
+                    Bytes::new(),
+                )
+            }
+            Event::Cut | Event::Delete(_) | Event::RollBack(_) => {
+                *ended += 1;
+                return living.push(era);
+            }
+        };
+        self.entries.push(command.encode(payload, Level::SNAPSHOTS));
+    }
+}
+
+struct Replica {
+    machine: CopysetMachine,
+    applied: u64,
+    _running: Running,
+    dir: Arc<TempDir>,
+}
+
+impl Replica {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().expect("tempdir");
+        Meta::default().save(dir.path(), COPYSET, Level::FIRST).expect("saves");
+        Self::open(Arc::new(dir))
+    }
+
+    fn open(dir: Arc<TempDir>) -> Self {
+        let running = Running::open(&dir.path().join("pool"), 0);
+        let disk = Disk::new(Arc::clone(&running.io), Default::default(), Default::default());
+        let found = Found::load(&disk, COPYSET, dir.path()).expect("loads");
+        disk.slabs.serve(true);
+        let (applied, metrics) =
+            (index_of(found.meta.position), Arc::new(Metrics::register(&mut Default::default())));
+        let shared = Shared::new(COPYSET, dir.path().to_owned(), found, disk, metrics);
+        Self { machine: CopysetMachine::new(Arc::new(shared)), applied, _running: running, dir }
+    }
+
+    fn restart(self) -> Self {
+        let dir = Arc::clone(&self.dir);
+        drop(self);
+        Self::open(dir)
+    }
+
+    async fn apply(&mut self, log: &Log) {
+        let batch = (1..).map(at).zip(log.entries.iter().cloned()).skip(self.applied as usize).collect();
+        self.machine.apply(batch).await.expect("applies");
+        self.applied = log.entries.len() as u64;
+    }
+
+    fn now(&self) -> Checkpoint {
+        Checkpoint { position: Some(at(self.applied)), membership: Bytes::new() }
+    }
+
+    /// Makes a checkpoint, and returns the bytes of all slots with a name.
+    async fn save(&mut self) -> u64 {
+        self.machine.begin_checkpoint().run(self.now()).await.expect("saves");
+        self.machine.shared.store.disk().slabs.usage().used
+    }
+
+    /// As raft chooses.
+    async fn source(&mut self) -> (Checkpoint, Box<dyn SnapshotSource>) {
+        if let Some(source) = self.machine.exact_source(at(self.applied)) {
+            return (self.now(), source);
+        }
+        self.save().await;
+        self.machine.snapshot_source().expect("has one")
+    }
+
+    /// Takes at most `limit` items, and installs them if that is all. Returns how many it wanted.
+    async fn receive(
+        &mut self,
+        (checkpoint, mut source): (Checkpoint, Box<dyn SnapshotSource>),
+        limit: usize,
+    ) -> io::Result<usize> {
+        let mut sink = self.machine.snapshot_sink().expect("has one");
+        let wanted = sink.begin(source.manifest().await?).await.expect("begins");
+        for item in wanted.iter().take(limit) {
+            sink.write(*item, source.read(*item).await?).await.expect("writes");
+        }
+        if wanted.len() <= limit {
+            sink.finish().await.expect("finishes");
+            self.applied = index_of(checkpoint.position);
+            self.machine.installed(checkpoint).await.expect("installs");
+        }
+        Ok(wanted.len())
+    }
+
+    fn state(&self) -> (FenceTable, Vec<(MapId, History, [u8; 4])>) {
+        let Shared { store, fence, .. } = &*self.machine.shared;
+        let map = |key| {
+            let read = |block| {
+                wait(store.read(key, ChunkRange::new(block * 4096, 1).expect("inside"))).expect("reads")[0]
+            };
+            (key, store.get(key).expect("exists").map().history.clone(), BLOCKS.map(read))
+        };
+        (fence.read().expect("no panic").clone(), store.keys().into_iter().map(map).collect())
+    }
+}
+
+fn at(index: u64) -> LogPosition {
+    LogPosition { term: 1, node: 1, index }
+}
+
+fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
+    let change = |op| prop::sample::select(&BLOCKS[..]).prop_map(move |block| Event::Change(op, block));
+    let event = prop_oneof![
+        6 => change(ChunkOp::Write),
+        2 => change(ChunkOp::Discard),
+        2 => Just(Event::Cut),
+        1 => (0..3usize).prop_map(Event::Delete),
+        1 => (0..3usize).prop_map(Event::RollBack),
+    ];
+    vec(prop_oneof![9 => (1..=CLONE, event), 1 => (Just(CLONE), change(ChunkOp::Fill))], 0..7)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(std::env::var("SPLINE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(8)))]
+    #[test]
+    fn a_copy_ends_as_the_log_says(rounds in vec((events(), events(), 0..6usize, any::<[bool; 2]>()), 1..10)) {
+        tokio::runtime::Runtime::new().expect("runtime").block_on(async {
+            let (mut log, [mut model, mut from, mut to]) = (Log::default(), [0; 3].map(|_| Replica::new()));
+            for (before, meanwhile, limit, [restarts, swaps]) in rounds.into_iter().chain([(vec![], vec![], usize::MAX, [true; 2])]) {
+                before.into_iter().for_each(|(volume, event)| log.add(volume, event));
+                from.apply(&log).await;
+                let source = from.source().await;
+                meanwhile.into_iter().for_each(|(volume, event)| log.add(volume, event));
+                from.apply(&log).await;
+                from.save().await;
+                let is_installed = match to.receive(source, limit).await {
+                    Ok(wanted) => wanted <= limit,
+                    Err(error) if error.to_string().contains("first snapshot") => false,
+                    Err(error) => panic!("{error}"),
+                };
+                if restarts {
+                    to = to.restart();
+                }
+                if is_installed {
+                    to.apply(&log).await;
+                    model.apply(&log).await;
+                    assert_eq!(to.state(), model.state());
+                    assert_eq!([to.save().await, from.save().await], [model.save().await; 2], "space");
+                    if swaps {
+                        std::mem::swap(&mut from, &mut to);
+                    }
+                }
+            }
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_copy() {
+    let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
+    let write = |block| Event::Change(ChunkOp::Write, block);
+    [0, 128, 256].into_iter().for_each(|block| log.add(1, write(block)));
+    from.apply(&log).await;
+    assert_eq!(to.receive(from.source().await, 2).await.ok(), Some(3));
+    let (_, mut plain) = from.source().await;
+    plain.manifest().await.expect("lists");
+    [Event::Cut, write(256), Event::Cut, write(256)].into_iter().for_each(|event| log.add(1, event));
+    from.apply(&log).await;
+    plain.read(2).await.expect_err("it would be of a later era");
+    assert_eq!(to.receive(from.source().await, 0).await.ok(), Some(3), "the versions of the last piece");
+    let mut to = to.restart();
+    assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(3));
+    [Event::Delete(0), write(256)].into_iter().for_each(|event| log.add(1, event));
+    from.apply(&log).await;
+    assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(1), "what is kept is there already");
+    assert_eq!((to.state(), to.save().await), (from.state(), 4 << 16));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_happens_during_a_copy_does_not_get_into_it() {
+    let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
+    let [write, fill] =
+        [ChunkOp::Write, ChunkOp::Fill].map(|op| move |nth: usize| Event::Change(op, BLOCKS[nth]));
+    [write(3), Event::Cut, write(3), fill(0)].into_iter().for_each(|event| log.add(CLONE, event));
+    from.apply(&log).await;
+    let (source, then) = (from.source().await, from.state());
+    for event in [write(0), fill(1), Event::RollBack(0), Event::Delete(0), write(3)] {
+        log.add(CLONE, event);
+        from.apply(&log).await;
+        from.save().await;
+    }
+    to.receive(source, usize::MAX).await.expect("is copied");
+    assert_eq!(to.state(), then);
+    to.apply(&log).await;
+    assert_eq!((to.state(), to.save().await), (from.state(), from.save().await));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_digests_alone_keep_no_piece() {
+    let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
+    for replica in [&mut to, &mut from] {
+        log.add(1, Event::Change(ChunkOp::Write, 0));
+        replica.apply(&log).await;
+    }
+    let manifest = from.source().await.1.manifest().await.expect("lists");
+    let entry = Manifest::decode(&manifest, COPYSET).expect("decodes").chunks.remove(0);
+    let old = to.machine.shared.store.get(entry.id).expect("exists");
+    assert_eq!(old.summary().await.expect("sums up").pieces, entry.digests);
+    assert_eq!(Entry { changed: None, ..entry }.wrong_in(&old, to.applied).await.ok(), Some(1));
+
+    to.receive(from.source().await, 1).await.expect("is copied");
+    assert_eq!(to.machine.shared.begun.load(std::sync::atomic::Ordering::Acquire), 2, "what peers are told");
+}
+
+#[tokio::test]
+async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() {
+    let (to, mut incoming, mut saves) = (Replica::new(), Incoming::default(), 0);
+    let Shared { store, dir, .. } = &*to.machine.shared;
+    for index in (0..2048).map(ChunkIndex::new) {
+        incoming.put(store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default()), store);
+    }
+    for _ in 0..2048 {
+        incoming.arrived(store, dir, COPYSET).await.expect("notes");
+        saves += u32::from(
+            std::fs::remove_file(dir.join(crate::state_machine::transfer::incoming::FILE_NAME)).is_ok(),
+        );
+    }
+    assert_eq!(saves, 32);
+}
+
+#[test]
+fn golden_bytes_of_a_manifest_with_shared_slots() {
+    let mut map = Map::default();
+    map.put(0, Slot(9), 3);
+    let chunk = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };
+    let entry = |(id, (_, recipe))| Entry {
+        id,
+        digest: 0,
+        pieces: 0,
+        digests: [0; _],
+        changed: None,
+        recipe: Some(recipe),
+    };
+    let apart = shared_slots::take_apart(&[map.clone(), map].map(Arc::new));
+    let chunks =
+        [MapId { chunk, until: Era::new(5) }, chunk.into()].into_iter().zip(apart).map(entry).collect();
+    let manifest = Manifest { chunks, ..Manifest::default() };
+    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
+    let recipe = |back| [vec![1, 0], words(&[2, 0x3_0001, back, 255, 0])].concat();
+    let entries = words(&[2, 7, 0, 1, 5, 0, 0, 0, 0, 7, 0, 1, 0, 0, 0, 0, 0, 0]);
+    let (bytes, golden) =
+        (manifest.encode(COPYSET), [words(&[2, 4]), vec![0; 33], entries, recipe(0), recipe(1)].concat());
+    assert_eq!(bytes[..bytes.len() - 4], golden);
+    assert_eq!(Manifest::decode(&bytes, COPYSET), Ok(manifest));
+    assert!(Recipe::decode(&mut &recipe(1)[1..], 0).is_err(), "the oldest map borrows nothing");
+    assert_eq!(Manifest::default().encode(COPYSET)[0], 1, "the build before reads a plain one");
+}

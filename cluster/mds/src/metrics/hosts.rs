@@ -1,0 +1,63 @@
+//! Metrics of hosts and their certificates.
+
+use crate::state::hosts::Register;
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
+use prometheus_client::registry::Registry;
+
+type Label = [(&'static str, &'static str); 1];
+
+/// The metrics.
+#[derive(Clone, Debug, Default)]
+pub struct Figures {
+    hosts: Family<Label, Gauge>,
+    certificates: Family<Label, Counter>,
+    refusals: Family<Label, Counter>,
+    oldest_key: Gauge,
+    has_key: Gauge,
+}
+
+impl Figures {
+    /// Registers them.
+    pub fn new(registry: &mut Registry) -> Self {
+        let figures = Self::default();
+        for cause in ["join", "renewal", "own"] {
+            figures.certificates.get_or_create(&[("cause", cause)]).inc_by(0);
+        }
+        for reason in ["token", "rate", "owner"] {
+            figures.refusals.get_or_create(&[("reason", reason)]).inc_by(0);
+        }
+        figures.set(None, false, 0);
+        let (mds, all) = (registry.sub_registry_with_prefix("spline_mds"), figures.clone());
+        mds.register("hosts", "Hosts, by state; 0 unless this server leads", all.hosts);
+        mds.register("certificates", "Certificates issued, by cause", all.certificates);
+        mds.register("host_refusals", "Refused tokens and chunkserver ids, by reason", all.refusals);
+        mds.register(
+            "oldest_key_seconds",
+            "Age of the oldest key of a host; 0 unless this server leads",
+            all.oldest_key,
+        );
+        mds.register("authority_key", "1 if this server has the key of the newest authority", all.has_key);
+        figures
+    }
+
+    pub(crate) fn issued(&self, cause: &'static str) {
+        self.certificates.get_or_create(&[("cause", cause)]).inc();
+    }
+
+    pub(crate) fn refused(&self, reason: &'static str) {
+        self.refusals.get_or_create(&[("reason", reason)]).inc();
+    }
+
+    /// Sets the gauges. Only the leader passes the register.
+    pub(crate) fn set(&self, register: Option<&Register>, has_key: bool, now_ms: u64) {
+        let rows = || register.into_iter().flat_map(|register| register.hosts.values());
+        for state in ["invited", "joined", "removed"] {
+            self.hosts
+                .get_or_create(&[("state", state)])
+                .set(rows().filter(|row| row.state() == state).count() as i64);
+        }
+        let oldest = rows().filter_map(|row| Some(row.current.as_ref()?.signing.at_ms)).min();
+        self.oldest_key.set(oldest.map_or(0, |at_ms| now_ms.saturating_sub(at_ms) / 1000) as i64);
+        self.has_key.set(has_key.into());
+    }
+}

@@ -1,0 +1,71 @@
+//! The metrics of tasks, workers and schedules. Registered by [`crate::metrics`].
+
+use crate::state::task_table::{Agenda, Stage};
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
+use prometheus_client::registry::Registry;
+
+type Labels = [(&'static str, &'static str); 2];
+
+/// The metrics. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Figures {
+    workers: Gauge,
+    tasks: Family<Labels, Gauge>,
+    attempts: Family<Labels, Counter>,
+    runs: Family<Labels, Counter>,
+    delay: Gauge,
+    pins: Gauge,
+    chores: Gauge,
+}
+
+impl Figures {
+    /// Registers them.
+    pub fn new(registry: &mut Registry) -> Self {
+        let figures = Self::default();
+        let Self { workers, tasks, attempts, runs, delay, pins, chores } = figures.clone();
+        let mds = registry.sub_registry_with_prefix("spline_mds");
+        mds.register("workers", "Workers that report", workers);
+        mds.register("tasks", "Unfinished tasks, by kind and state", tasks);
+        mds.register("task_attempts", "Attempts that have ended, by kind and outcome", attempts);
+        mds.register("schedule_runs", "Cuts by schedules, by kind and outcome", runs);
+        mds.register("schedule_delay_seconds", "How long the most overdue schedule has been due", delay);
+        mds.register("backup_pins", "Restored volumes that still need their backups", pins);
+        mds.register("backup_chores", "Pins and unfinished backups that are still to be removed", chores);
+        figures
+    }
+
+    pub(crate) fn attempt_ended(&self, kind: &'static str, outcome: &'static str) {
+        self.attempts.get_or_create(&[("kind", kind), ("outcome", outcome)]).inc();
+    }
+
+    pub(crate) fn schedule_ran(&self, kind: &'static str, is_done: bool) {
+        self.runs
+            .get_or_create(&[("kind", kind), ("outcome", if is_done { "done" } else { "failed" })])
+            .inc();
+    }
+
+    pub(crate) fn set(&self, agenda: &Agenda, workers: usize, now_ms: u64) {
+        for kind in ["flatten", "backup", "sweep", "verify"] {
+            for stage in [Stage::Waiting, Stage::Running] {
+                let count = agenda
+                    .open
+                    .values()
+                    .filter(|task| task.stage == stage && task.work.kind() == kind)
+                    .count();
+                self.tasks.get_or_create(&[("kind", kind), ("state", stage.name())]).set(count as i64);
+            }
+        }
+        let delay_ms =
+            agenda.schedules.values().map(|schedule| now_ms.saturating_sub(schedule.due_ms())).max();
+        self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
+        self.workers.set(workers as i64);
+        self.pins.set(agenda.pins.len() as i64);
+        let chores = agenda.chores.values().filter(|chore| !agenda.is_read_only(&chore.backup.store));
+        self.chores.set(chores.count() as i64);
+    }
+
+    /// Takes back what only the leader knows.
+    pub(crate) fn clear(&self) {
+        self.set(&Agenda::default(), 0, 0);
+    }
+}

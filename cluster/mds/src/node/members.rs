@@ -1,0 +1,272 @@
+//! The metadata servers as a group: who they are, where they are, and who votes.
+//!
+//! Called by [`crate::service`] and [`crate::Mds`]. This file exchanges [`peer_info`]s with the others. `leader` has the work of the leader,
+//! which [`crate::storage::voters`] decides. [`status`] is what operators see, [`identity`] what the data directory says. Must never know:
+//! volumes, chunkservers, generated types.
+
+pub mod identity;
+mod leader;
+pub mod peer_info;
+pub mod status;
+
+pub use peer_info::Card;
+
+use crate::node::peers::Peer;
+use crate::ops::context::unix_ms;
+use crate::ops::leadership::Terms;
+use crate::state::members::{MEMBERS_MAX, MemberId, Roster};
+use crate::storage::log::Revision;
+use crate::storage::voters::{member_of, node_of};
+use futures_util::future::join_all;
+use identity::Identity;
+use peer_info::{Dismissal, Receiver};
+use spline_raft::{Address, Group, RaftHost, Role};
+use spline_rpc::cluster_id::ClusterId;
+use spline_rpc::leader::Failure;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// How often the other servers are greeted.
+const GREET_EVERY: Duration = Duration::from_secs(1);
+/// How long a card says more about a server than its row does: three greetings.
+const CARD_LIFE: Duration = Duration::from_secs(3);
+
+/// This server among the others.
+pub struct Members {
+    terms: Arc<Terms>,
+    host: RaftHost,
+    group: Group,
+    identity: Identity,
+    address: SocketAddr,
+    /// The last card of each other server, and when it came.
+    cards: Mutex<BTreeMap<MemberId, (Card, Instant)>>,
+    /// The leader that a gateway has last failed to reach, and when.
+    unreached_leader: Mutex<Option<(MemberId, Instant)>>,
+    dismissal: watch::Sender<Option<Dismissal>>,
+    /// Held from the check of a change until it is logged, so that two changes are not each judged alone.
+    changing: tokio::sync::Mutex<()>,
+}
+
+/// The cards of the servers of `cluster` that answer at `addresses`.
+pub async fn answering(addresses: &[String], cluster: &str) -> Vec<Card> {
+    let cluster = cluster.parse::<ClusterId>().ok();
+    let card = Card::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
+    let peers: Vec<Peer> = addresses.iter().map(|address| Peer::new(address)).collect();
+    join_all(peers.iter().map(|peer| peer.greet(cluster.as_ref(), card.clone())))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+impl Members {
+    /// Others reach this server at `address`.
+    pub fn new(
+        terms: Arc<Terms>,
+        host: RaftHost,
+        group: Group,
+        identity: Identity,
+        address: SocketAddr,
+    ) -> Self {
+        let (cards, unreached_leader, dismissal, changing) = Default::default();
+        Self { terms, host, group, identity, address, cards, unreached_leader, dismissal, changing }
+    }
+
+    fn me(&self) -> MemberId {
+        member_of(self.group.node())
+    }
+
+    fn roster(&self) -> Roster {
+        self.terms.ledger.peek(|state| state.members().clone())
+    }
+
+    fn cards(&self) -> MutexGuard<'_, BTreeMap<MemberId, (Card, Instant)>> {
+        self.cards.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this server has the only vote.
+    pub fn is_alone(&self) -> bool {
+        self.group.status().voters == [self.group.node()]
+    }
+
+    /// Whether raft may talk to a server. It may once the two have exchanged cards, which show whether one runs on an old copy.
+    pub fn has_met(&self, store: &str) -> bool {
+        self.dismissal.borrow().is_none() && self.cards().values().any(|(card, _)| card.store == store)
+    }
+
+    /// The other servers. A server that lags knows new ones only by their cards.
+    fn book(&self) -> BTreeMap<MemberId, Address> {
+        let roster = self.roster();
+        let mut book: BTreeMap<_, _> = (roster.servers.iter())
+            .map(|(id, member)| (*id, Address { socket: member.address, store: member.store.clone() }))
+            .collect();
+        let mut cards = self.cards();
+        cards.retain(|id, _| !roster.has_removed(*id));
+        for (id, (card, came)) in cards.iter() {
+            if came.elapsed() < CARD_LIFE || !book.contains_key(id) {
+                book.insert(*id, Address { socket: card.address, store: card.store.clone() });
+            }
+        }
+        book.remove(&self.me());
+        book
+    }
+
+    /// The other servers, and where they are.
+    pub fn others(&self) -> Vec<(MemberId, SocketAddr)> {
+        self.book().into_iter().map(|(id, address)| (id, address.socket)).collect()
+    }
+
+    /// The addresses for clients, the leader's first. None if there has only been this server.
+    pub fn addresses(&self) -> Vec<String> {
+        let mut all = self.others();
+        if self.terms.ledger.peek(|state| !state.members().is_empty()) {
+            all.push((self.me(), self.address));
+        }
+        let leader = self.group.status().leader.map(member_of);
+        all.sort_by_key(|(id, _)| Some(*id) != leader);
+        all.into_iter().map(|(_, address)| address.to_string()).collect()
+    }
+
+    /// Notes the servers that a gateway does not reach. If the leader is one of them, the next greeting tells it.
+    pub fn note_unreached(&self, addresses: &[String]) {
+        if addresses.is_empty() {
+            return;
+        }
+        let leader = self.group.status().leader.map(member_of);
+        let is_unreached =
+            |(id, at): &(_, SocketAddr)| Some(*id) == leader && addresses.contains(&at.to_string());
+        if let Some((leader, _)) = self.others().into_iter().find(is_unreached) {
+            *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((leader, Instant::now()));
+        }
+    }
+
+    /// This server's card for the server with this id and directory.
+    fn card_for(&self, id: MemberId, store: &str) -> Card {
+        let has = self
+            .group
+            .progress()
+            .into_iter()
+            .find(|other| other.node == node_of(id))
+            .and_then(|other| other.matched);
+        let Revision { history, index } = self.terms.ledger.revision();
+        let unreached = *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner);
+        Card {
+            id: self.me(),
+            unreached_leader: unreached.filter(|(_, at)| at.elapsed() < CARD_LIFE).map(|(leader, _)| leader),
+            revision: Revision { history: history.max(self.identity.history), index },
+            leads: self.group.status().role == Role::Leader,
+            is_confirmed: self.terms.age.is_confirmed(),
+            to: Receiver {
+                store: store.to_owned(),
+                is_removed: self.roster().has_removed(id),
+                has_index: has.unwrap_or(0),
+            },
+            ..Card::of_outsider(self.identity.store.clone(), self.address)
+        }
+    }
+
+    /// Takes the card of another server, and returns this one's.
+    pub fn meet(&self, card: Card) -> Card {
+        let own = self.card_for(card.id, &card.store);
+        // Read before the log's end: a server that has the only vote by then has all that the sender can have had.
+        let is_alone = self.is_alone();
+        let status = self.group.status();
+        let index = [status.last_log, status.applied]
+            .into_iter()
+            .flatten()
+            .map(|end| end.index)
+            .fold(own.revision.index, u64::max);
+        if let Some(dismissal) = card.dismisses(&own, index, is_alone && card.store != own.store) {
+            self.dismissal.send_replace(Some(dismissal));
+            return own;
+        }
+        let is_another = self.roster().servers.get(&card.id).is_some_and(|member| member.store != card.store);
+        let is_peer =
+            card.id >= MemberId::FIRST && card.id != own.id && card.revision.history == own.revision.history;
+        if !is_peer || is_another || own.to.is_removed || card.to.store != own.store {
+            return own;
+        }
+        // If this server is elected, it has all of that leader's committed entries. So its data is no old copy either.
+        if card.is_confirmed && card.leads {
+            self.terms.age.confirm();
+        }
+        let mut cards = self.cards();
+        if cards.len() < 2 * MEMBERS_MAX || cards.contains_key(&card.id) {
+            cards.insert(card.id, (card, Instant::now()));
+        }
+        drop(cards);
+        self.tell_raft();
+        own
+    }
+
+    fn tell_raft(&self) {
+        let met = self.book().into_iter().filter(|(_, address)| self.has_met(&address.store));
+        self.host.set_addresses(met.map(|(id, address)| (node_of(id).host(), address)).collect());
+    }
+
+    /// Greets the other servers once. Returns why some did not answer. `peers` keeps the connections.
+    pub async fn greet_all(&self, peers: &mut BTreeMap<String, Peer>) -> Vec<Failure> {
+        let mut wanted: Vec<_> = self
+            .book()
+            .into_iter()
+            .map(|(id, at)| (at.socket.to_string(), self.card_for(id, &at.store)))
+            .collect();
+        // Servers that have moved find each other through `join`.
+        let heard = self.cards().values().filter(|(_, came)| came.elapsed() < CARD_LIFE).count();
+        if heard < wanted.len().max(1) {
+            let others =
+                self.terms.config.join.iter().filter(|address| **address != self.address.to_string());
+            wanted.extend(others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))));
+        }
+        for former in self.terms.ledger.peek(|state| state.former_members(unix_ms()).to_vec()) {
+            if former != self.address && wanted.iter().all(|(address, _)| *address != former.to_string()) {
+                wanted.push((former.to_string(), self.card_for(MemberId::default(), "")));
+            }
+        }
+        let addresses: BTreeSet<&String> = wanted.iter().map(|(address, _)| address).collect();
+        *peers = addresses
+            .into_iter()
+            .map(|address| (address.clone(), peers.remove(address).unwrap_or_else(|| Peer::new(address))))
+            .collect();
+        let cluster = self.identity.cluster.parse::<ClusterId>().ok();
+        let (peers, cluster) = (&*peers, cluster.as_ref());
+        let greet = |(address, card): (String, Card)| async move {
+            peers[&address].greet(cluster, card).await.map(|answer| self.meet(answer)).err()
+        };
+        join_all(wanted.into_iter().map(greet)).await.into_iter().flatten().collect()
+    }
+
+    /// Greets the other servers until the task is aborted.
+    pub async fn keep_greeting(self: Arc<Self>) {
+        let mut peers = BTreeMap::new();
+        loop {
+            // Raft logs which servers are lost.
+            self.greet_all(&mut peers).await;
+            self.tell_raft();
+            tokio::time::sleep(GREET_EVERY).await;
+        }
+    }
+
+    /// Waits until this server must end. Its directory then never serves again.
+    pub async fn dismissed(&self) -> Dismissal {
+        let mut heard = self.dismissal.subscribe();
+        let dismissal = heard
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|heard| *heard)
+            .expect("this object has the sender");
+        let retired = Identity { retired: Some(dismissal.to_string()), ..self.identity.clone() };
+        if let Err(error) = retired.save(&self.terms.config.data_dir) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "can not mark the directory, do not start a server on it again"
+            );
+        }
+        dismissal
+    }
+}

@@ -1,0 +1,286 @@
+//! What the leader does for the group: it admits and removes servers, changes settings, and hands over when it can not go on.
+
+use super::{CARD_LIFE, Card, Members};
+use crate::config::{Settings, may_be_stored};
+use crate::ops::context::Context;
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::members::{MemberCommand, MemberId};
+use crate::state::refusal::Refusal;
+use crate::storage::voters::{Seats, Step, node_of};
+use rand::seq::IteratorRandom;
+use spline_raft::Role;
+use spline_types::Level;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often the leader looks at the group. That also keeps its term alive.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A leader hands over if it has applied nothing for so long although it could. Raft notices a log that hangs sooner.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// A leader hands over for a gateway only after so long, because a change costs all others a pause.
+const LEADS_AT_LEAST: Duration = Duration::from_secs(10);
+/// Longest wait for a step. One that has lost its majority is planned again.
+const STEP_LIMIT: Duration = Duration::from_secs(10);
+
+async fn log(context: &Context, command: MemberCommand) -> Result<(), Refusal> {
+    context.ledger.propose(Command::Members(command)).await.map(drop)
+}
+
+/// Refuses an address with which other hosts would reach themselves.
+fn check_address(whose: &str, address: SocketAddr, other: SocketAddr) -> Result<(), Refusal> {
+    let (ip, other) = (address.ip().to_canonical(), other.ip().to_canonical());
+    if ip.is_unspecified() || (ip.is_loopback() && !other.is_loopback() && !other.is_unspecified()) {
+        return Err(Refusal::precondition(format!(
+            "other hosts can not reach the {whose} metadata server at its address, set listen or advertise in its configuration to one \
+             that they can, and restart it: address={address}"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses while older builds take part. They learn no addresses, so they would lose the leader.
+fn check_clients(context: &Context) -> Result<(), Refusal> {
+    context.ledger.peek(|state| {
+let topology = context.topology();
+let reports = state.chunkservers().filter(|server| !server.gone).filter_map(|server| topology.server(server.id)?.report.as_ref());
+let chunkservers = reports.filter(|report| report.newest_level < Level::MANAGED).count();
+let volumes = state.behind(Level::MANAGED).count();
+match state.level() >= Level::MANAGED || chunkservers + volumes == 0 {
+true => Ok(()),
+false => Err(Refusal::precondition(format!(
+"chunkservers or gateways of an older build would not find another leader; upgrade them, and run spline cluster upgrade: \
+                 chunkservers={chunkservers} open_volumes={volumes}"))),
+}
+})
+}
+
+impl Members {
+    /// Gives an id to a new server.
+    ///
+    /// # Errors
+    /// `Precondition` for the cluster's level, an older build, an address that others can not use, or too many servers.
+    pub async fn join(&self, context: &Context, card: Card) -> Result<MemberId, Refusal> {
+        context.ledger.peek(|state| state.require_managed("a second metadata server"))?;
+        card.newest_level
+            .is_enough_for(context.ledger.peek(MetaState::format_level))
+            .map_err(Refusal::precondition)?;
+        check_address("new", card.address, self.address)?;
+        check_address("leading", self.address, card.address)?;
+        if card.address == self.address {
+            return Err(Refusal::precondition(format!(
+                "the leading metadata server has this address, set another one: address={}",
+                card.address
+            )));
+        }
+        context.may_decide().await?;
+        let _one = self.changing.lock().await;
+        if self.roster().is_empty() {
+            check_clients(context)?;
+            let config =
+                context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
+            let (mut settings, level) = (config.settings(), context.ledger.peek(MetaState::level));
+            settings.retain(|key, _| may_be_stored(key, level));
+            log(context, MemberCommand::Set(settings)).await?;
+            log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
+        }
+        log(context, MemberCommand::Join(card.store.clone(), card.address)).await?;
+        let id = self
+            .roster()
+            .id_of(&card.store)
+            .ok_or_else(|| Refusal::unavailable("the server was removed meanwhile"))?;
+        tracing::info!(%id, address = %card.address, "metadata server joins");
+        Ok(id)
+    }
+
+    /// Begins to remove a server. Does nothing if it was removed before.
+    ///
+    /// # Errors
+    /// `NotFound`; `Precondition` if the others can not go on without it.
+    pub async fn remove(&self, context: &Context, id: MemberId) -> Result<(), Refusal> {
+        context.is_newest()?;
+        let _one = self.changing.lock().await;
+        let roster = self.roster();
+        match roster.servers.get(&id) {
+            Some(member) if member.leaving => return Ok(()),
+            None if roster.has_removed(id) => return Ok(()),
+            None if id != self.me() => {
+                return Err(Refusal::not_found(format!(
+                    "no such metadata server, see spline mds status: id={id}"
+                )));
+            }
+            _ => Seats::of(&self.group).may_leave(&roster, id)?,
+        }
+        tracing::info!(%id, "metadata server is removed, as an operator has asked");
+        log(context, MemberCommand::Leave(id)).await
+    }
+
+    /// Changes settings of the cluster, and returns all.
+    ///
+    /// # Errors
+    /// `Invalid` for a wrong key or value; `Precondition` for the cluster's level, or more replicas than zones.
+    pub async fn set(&self, context: &Context, changes: Settings) -> Result<Settings, Refusal> {
+        context.ledger.peek(|state| state.require_managed("changing a setting"))?;
+        context.may_decide().await?;
+        let _one = self.changing.lock().await;
+        let before =
+            context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
+        let config = before.with(&changes).map_err(Refusal::invalid)?;
+        config.check().map_err(Refusal::invalid)?;
+        let level = context.ledger.peek(MetaState::level);
+        if let Some(key) = changes.keys().find(|key| !may_be_stored(key, level)) {
+            return Err(Refusal::precondition(format!(
+                "this setting needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster \
+                 upgrade`, then try again: key={key} level={level}"
+            )));
+        }
+        context.ledger.peek(|state| config.may_follow(&before, state)).map_err(Refusal::precondition)?;
+        tracing::info!(?changes, "settings change, as an operator has asked");
+        log(context, MemberCommand::Set(changes)).await?;
+        Ok(config.settings())
+    }
+
+    /// Checks that all servers know this build's level, unless the cluster has it already.
+    ///
+    /// # Errors
+    /// `Precondition`, which names the others.
+    pub fn know_newest_level(&self) -> Result<(), Refusal> {
+        let level = Level::newest();
+        let knows = |id: &MemberId| {
+            self.cards()
+                .get(id)
+                .is_some_and(|(card, came)| card.newest_level >= level && came.elapsed() < CARD_LIFE)
+        };
+        let old: Vec<String> =
+            self.book().into_keys().filter(|id| !knows(id)).map(|id| id.to_string()).collect();
+        if old.is_empty() || self.terms.ledger.peek(MetaState::level) >= level {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "metadata servers do not know the next level, or are silent: install the new build there and start them, or remove them with \
+             spline mds rm: level={level} servers={}",
+            old.join(",")
+        )))
+    }
+
+    /// Makes the raft group fit the roster whenever this server leads, until the task is aborted.
+    pub async fn keep_seats(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let Ok(term) = self.terms.current().await else { continue };
+            if term.context.is_newest().is_ok() && self.group.status().is_settled {
+                let stepped = tokio::time::timeout(STEP_LIMIT, self.step(&term.context)).await;
+                if let Err(error) = stepped.unwrap_or_else(|late| Err(late.into())) {
+                    tracing::warn!(%error, "metadata servers could not be changed yet");
+                }
+            }
+        }
+    }
+
+    async fn step(&self, context: &Context) -> anyhow::Result<()> {
+        let roster = self.roster();
+        let told = self
+            .book()
+            .into_iter()
+            .map(|(id, address)| (id, address.socket))
+            .chain([(self.me(), self.address)]);
+        let moved: Vec<_> = told
+            .filter(|(id, address)| roster.servers.get(id).is_some_and(|member| member.address != *address))
+            .collect();
+        for (id, address) in moved {
+            log(context, MemberCommand::Move(id, address)).await?;
+            tracing::info!(%id, %address, "metadata server has moved");
+        }
+        let Some(step) = Seats::of(&self.group).step(&roster) else { return Ok(()) };
+        let nodes = |ids: &[MemberId]| ids.iter().copied().map(node_of).collect::<Vec<_>>();
+        match &step {
+            Step::Teach(id) => {
+                // Restored tables hold more than the log. Without its beginning, the new server gets a snapshot.
+                if self.is_alone() {
+                    self.group.checkpoint().await?;
+                }
+                self.group.add_learner(node_of(*id)).await?;
+            }
+            Step::Change(add, remove) => self.group.change_members(&nodes(add), &nodes(remove)).await?,
+            Step::HandOver(id) => self.group.transfer_leadership(node_of(*id)).await?,
+            Step::Forget(id) => log(context, MemberCommand::Forget(*id)).await?,
+        }
+        tracing::info!(?step, "metadata servers have changed");
+        Ok(())
+    }
+
+    /// Sets the gauges and raft's thresholds, and hands over if the tables hang or a gateway does not reach this leader, until the task is
+    /// aborted. Never waits for the disk.
+    pub async fn keep_watch(self: Arc<Self>) {
+        let (mut moved, mut leads_since) = ((None, Instant::now()), Instant::now());
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let leads = self.terms.current().await.is_ok();
+            self.terms.metrics.members(leads.then(|| Seats::of(&self.group)).as_ref());
+            if let Ok(config) = self.terms.ledger.peek(|state| self.terms.config.with(state.settings())) {
+                self.host.set_thresholds(config.thresholds());
+            }
+
+            if !leads || (leads_since.elapsed() >= LEADS_AT_LEAST && self.hand_over_for_gateway().await) {
+                leads_since = Instant::now();
+            }
+
+            let status = self.group.status();
+            let applied = status.applied.map(|applied| applied.index);
+            let could = self
+                .group
+                .progress()
+                .iter()
+                .any(|other| status.voters.contains(&other.node) && other.matched > applied);
+            if !could || applied != moved.0 {
+                moved = (applied, Instant::now());
+            } else if moved.1.elapsed() >= STUCK_AFTER {
+                tracing::warn!(
+                    "this metadata server applies nothing and lets another one lead, check its disk"
+                );
+                self.hand_over().await;
+                moved.1 = Instant::now();
+            }
+        }
+    }
+
+    /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether there was such a gateway.
+    async fn hand_over_for_gateway(&self) -> bool {
+        let is_reached = |card: &Card, came: &Instant| {
+            card.unreached_leader == Some(self.me()) && came.elapsed() < CARD_LIFE
+        };
+        // At random, so that gateways that miss different servers come to one that all reach.
+        let heir = self
+            .cards()
+            .values()
+            .filter(|(card, came)| is_reached(card, came))
+            .map(|(card, _)| card.id)
+            .choose(&mut rand::rng());
+        let Some(heir) = heir else { return false };
+
+        let is_done = self.hand_over_to(&[heir]).await;
+        tracing::warn!(%heir, is_done, "a gateway reaches another metadata server but not this one, so that one leads; check the network and the firewall");
+        true
+    }
+
+    /// Lets one of these servers lead. Returns whether one could.
+    pub async fn hand_over_to(&self, wanted: &[MemberId]) -> bool {
+        let mut seats = Seats::of(&self.group);
+        seats.all.retain(|id, _| wanted.contains(id));
+        let Some(heir) = seats.heir(&self.roster()) else { return false };
+        self.group.transfer_leadership(node_of(heir)).await.is_ok()
+    }
+
+    /// Lets another server lead, if this one does and another one can.
+    pub async fn hand_over(&self) {
+        if self.group.status().role == Role::Leader
+            && let Some(heir) = Seats::of(&self.group).heir(&self.roster())
+        {
+            match self.group.transfer_leadership(node_of(heir)).await {
+                Ok(()) => tracing::info!(leader = %heir, "leadership is handed over"),
+                Err(error) => tracing::warn!(%error, "leadership was not handed over, an election decides"),
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The metadata servers as `spline mds status` shows them. A server that does not lead tells what it knows.
+
+use super::Members;
+use crate::state::members::MemberId;
+use crate::storage::voters::Seats;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Why a server that does not lead knows no leader either.
+const NO_LEADER: &str =
+    "no metadata server leads: start a majority of them, or repair the network between them";
+
+/// The group.
+#[derive(Clone, Debug)]
+pub struct Overview {
+    /// Raft's term.
+    pub term: u64,
+    /// The servers, by id.
+    pub servers: Vec<Server>,
+    /// What an operator should know.
+    pub warning: Option<String>,
+}
+
+/// One server.
+#[derive(Clone, Debug)]
+pub struct Server {
+    /// Its id.
+    pub id: MemberId,
+    /// `leader`, `follower` or `learner`.
+    pub role: &'static str,
+    /// Where it is reached.
+    pub address: SocketAddr,
+    /// Entries of the leader's log that it lacks.
+    pub behind: Option<u64>,
+    /// Time since it answered.
+    pub heard: Option<Duration>,
+    /// The version of its build; empty if it is unknown.
+    pub version: String,
+}
+
+impl Members {
+    /// What to tell a caller while this server does not lead.
+    pub fn why_not_leading(&self) -> &'static str {
+        let status = self.group.status();
+        match status.leader.is_some_and(|leader| leader != self.group.node()) && self.group.is_in_touch() {
+            true => "this metadata server does not lead, ask another one",
+            false => NO_LEADER,
+        }
+    }
+
+    /// The group, as this server sees it.
+    pub fn overview(&self, leads: bool) -> Overview {
+        let seats = Seats::of(&self.group);
+        let server = |(id, address): (MemberId, SocketAddr)| {
+            let seat = seats.all.get(&id);
+            let role = match seat {
+                _ if leads && id == seats.me => "leader",
+                Some(seat) if seat.votes => "follower",
+                _ => "learner",
+            };
+            let card = self.cards().get(&id).map(|(card, came)| (card.version.clone(), came.elapsed()));
+            let (version, greeted) = card
+                .or_else(|| (id == seats.me).then(|| (spline_process::VERSION.to_owned(), Duration::ZERO)))
+                .unzip();
+            let known = seat.filter(|_| leads);
+            Server {
+                id,
+                role,
+                address,
+                behind: known.and_then(|seat| seat.behind),
+                heard: known.map_or(greeted, |seat| seat.heard),
+                version: version.unwrap_or_default(),
+            }
+        };
+        let others = self.book().into_iter().map(|(id, address)| (id, address.socket));
+        let mut servers: Vec<Server> = others.chain([(seats.me, self.address)]).map(server).collect();
+        servers.sort_by_key(|server| server.id);
+        let warning = if leads { seats.warning() } else { Some(self.why_not_leading().to_owned()) };
+        Overview { term: self.group.status().term, servers, warning }
+    }
+}

@@ -1,0 +1,111 @@
+//! Calls of other metadata servers, and the message for a card.
+
+use crate::node::members::identity::Identity;
+use crate::node::members::peer_info::{Card, Receiver};
+use crate::state::members::MemberId;
+use crate::state::refusal::Refusal;
+use crate::storage::log::Revision;
+use spline_rpc::cluster_id::ClusterId;
+use spline_rpc::leader::{Call, Failure, Leader, Repeat};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::members_client::MembersClient;
+use spline_types::Level;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Longest wait for a card. The next greeting is due then.
+const GREET_LIMIT: Duration = Duration::from_secs(1);
+/// Longest wait for an id. A leader that has just started first waits for its chunkservers.
+const JOIN_LIMIT: Duration = Duration::from_secs(10);
+/// Longest uuid and version in a card, bytes.
+const TEXT_BYTES_MAX: usize = 64;
+
+/// The connection to one other server.
+#[derive(Debug)]
+pub struct Peer(Leader);
+
+impl Peer {
+    /// Connects when it is used.
+    pub fn new(address: &str) -> Self {
+        // Answers to greetings list no addresses, so calls stay with this server.
+        Self(Leader::new(vec![address.to_owned()], GREET_LIMIT))
+    }
+
+    /// Exchanges cards.
+    ///
+    /// # Errors
+    /// If no server of this cluster answers there.
+    pub async fn greet(&self, cluster: Option<&ClusterId>, card: Card) -> Result<Card, Failure> {
+        let call = Call { cluster, repeat: Repeat::Harmless };
+        let asked = self.0.ask(call, message_of(card), |channel, request| async move {
+            MembersClient::new(channel).greet(request).await
+        });
+        let late = |_| Failure::Unreachable { tried: "no answer in time".to_owned() };
+        let answer = tokio::time::timeout(GREET_LIMIT, asked).await.map_err(late)??;
+        card_of(answer.message)
+            .map_err(|refusal| Failure::Refused { address: answer.address, status: refusal.into() })
+    }
+}
+
+/// Asks the leader of the servers at `others` for an id, and completes `identity`.
+///
+/// # Errors
+/// If the leader refuses, or is not found.
+pub async fn join(others: Vec<String>, identity: &mut Identity, address: SocketAddr) -> Result<(), Failure> {
+    let card = message_of(Card::of_outsider(identity.store.clone(), address));
+    let call = Call { cluster: None, repeat: Repeat::Harmless };
+    let leader = Leader::new(others, JOIN_LIMIT);
+    let reply = leader
+        .ask(call, card, |channel, request| async move { MembersClient::new(channel).join(request).await })
+        .await?
+        .message;
+    (identity.id, identity.cluster, identity.history) =
+        (Some(MemberId(reply.id)), reply.cluster_id, reply.history);
+    Ok(())
+}
+
+pub(crate) fn message_of(card: Card) -> pb::MemberCard {
+    pb::MemberCard {
+        id: card.id.0,
+        store_uuid: card.store,
+        address: card.address.to_string(),
+        version: card.version,
+        newest_level: card.newest_level.get(),
+        history: card.revision.history,
+        revision: card.revision.index,
+        leads: card.leads,
+        confirmed: card.is_confirmed,
+        unreached_leader: card.unreached_leader.unwrap_or_default().0,
+        to_store_uuid: card.to.store,
+        to_is_removed: card.to.is_removed,
+        to_has_index: card.to.has_index,
+    }
+}
+
+pub(crate) fn card_of(card: pb::MemberCard) -> Result<Card, Refusal> {
+    if [&card.store_uuid, &card.version]
+        .iter()
+        .any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
+    {
+        return Err(Refusal::invalid(format!(
+            "store_uuid and version must have at most {TEXT_BYTES_MAX} printable bytes"
+        )));
+    }
+    let wrong = |_| Refusal::invalid(format!("address must be ip:port: address={:?}", card.address));
+    Ok(Card {
+        address: card.address.parse().map_err(wrong)?,
+        id: MemberId(card.id),
+        store: card.store_uuid,
+        version: card.version,
+        newest_level: Level::new(card.newest_level),
+        revision: Revision { history: card.history, index: card.revision },
+        leads: card.leads,
+        is_confirmed: card.confirmed,
+        unreached_leader: Some(MemberId(card.unreached_leader)).filter(|id| *id >= MemberId::FIRST),
+        to: Receiver {
+            store: card.to_store_uuid,
+            is_removed: card.to_is_removed,
+            has_index: card.to_has_index,
+        },
+    })
+}

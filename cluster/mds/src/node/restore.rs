@@ -1,0 +1,203 @@
+//! `spline-mds restore`: makes the data directory of a group of one, with a new history, from any copy of the metadata.
+//!
+//! Only the tables are written. When the server starts on them, [`crate::ops::recovery`] brings them up to date. A restore that is
+//! interrupted leaves nothing that serves, and can be repeated. Must never know: raft, generated types.
+
+pub(crate) mod catalogues;
+mod keys;
+
+use crate::node::data_dir::{self, UNFINISHED};
+use crate::node::members;
+use crate::ops::context::unix_ms;
+use crate::ops::hosts::{keyring, policy};
+use crate::state::MetaState;
+use crate::storage::dump;
+use crate::storage::tables::Store;
+use crate::{Config, TABLES};
+use anyhow::{Context, bail, ensure};
+use futures_util::future::LocalBoxFuture;
+use spline_types::Level;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+
+/// What an interrupted restore or a new file system leaves in a directory that counts as empty.
+const LEFT_OVER: [&str; 5] = [UNFINISHED, keyring::FILE, keyring::UNFINISHED, keys::SCRATCH, "lost+found"];
+/// Longest wait for a connection to an old server. One that runs accepts sooner.
+const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+
+/// Where the metadata comes from.
+#[derive(Clone, Copy, Debug)]
+pub enum Source<'a> {
+    /// A file from `spline mds backup`, or a data directory of any build, which may be the configured one.
+    Path(&'a Path),
+    /// The catalogue that chunkservers keep.
+    Chunkservers,
+}
+
+/// Restores to `config.data_dir`, which must be empty unless it is the source. Blocks while it reads and writes.
+///
+/// # Errors
+/// If the source can not be read or is in use, `data_dir` has other files, or the old group still works. Nothing has changed then.
+pub async fn restore(source: Source<'_>, config: &Config) -> anyhow::Result<()> {
+    restore_with_key(source, None, config).await
+}
+
+/// Like [`restore`], also with the authority's key from this file.
+///
+/// # Errors
+/// As [`restore`], and if that file can not be read.
+pub fn restore_with_key<'a>(
+    source: Source<'a>,
+    key: Option<&'a Path>,
+    config: &'a Config,
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    // Boxed for the same reason as `Mds::start`.
+    Box::pin(restore_from(source, key, config))
+}
+
+async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -> anyhow::Result<()> {
+    let dir = &config.data_dir;
+    fs::create_dir_all(dir)
+        .with_context(|| format!("can not create the data directory: data_dir={}", dir.display()))?;
+    let _alone = data_dir::lock(dir)?;
+    let is_in_place =
+        matches!(source, Source::Path(path) if path.canonicalize().ok() == Some(dir.canonicalize()?));
+    let mut others =
+        fs::read_dir(dir)?.flatten().filter(|entry| LEFT_OVER.iter().all(|name| entry.file_name() != *name));
+    ensure!(
+        is_in_place || others.next().is_none(),
+        "data_dir has something already, move it away first: path={}",
+        dir.display()
+    );
+    let unfinished = dir.join(UNFINISHED);
+    let keys = keys::read(source, key, dir)?;
+    let mut own = spline_trust::current().dir().and_then(policy::load);
+    // The lock keeps a server from starting on the old tables meanwhile.
+    let (mut state, _lock) = match source {
+        Source::Path(path) if path.is_dir() => {
+            read_dir(path, &unfinished).map(|(state, lock)| (state, Some(lock)))?
+        }
+        Source::Path(path) => {
+            let read = fs::read(path).and_then(|bytes| dump::read(&bytes));
+            (read.with_context(|| format!("can not restore path={}", path.display()))?.0, None)
+        }
+        Source::Chunkservers => {
+            let listener = TcpListener::bind(config.listen).await.with_context(|| {
+                format!(
+                    "can not listen for chunkservers; is the metadata server stopped: listen={}",
+                    config.listen
+                )
+            })?;
+            keys::certify_process(&keys, &Default::default(), config)?;
+            if let Some(own) = &own {
+                spline_trust::current().apply(own.clone())?;
+            }
+            let state = catalogues::gather(listener).await?;
+            // Without any catalogue, the authorities are those that the chunkservers have just accepted.
+            own = own.or_else(|| keys::first_policy(state.cluster()));
+            (state, None)
+        }
+    };
+    state.format_level().is_known().map_err(anyhow::Error::msg)?;
+    state.restore_hosts(own.as_ref(), unix_ms())?;
+    if state.register().exists() && spline_trust::current().dir().is_some() {
+        keys::certify_process(&keys, state.register(), config)?;
+        spline_trust::current().apply(policy::of(&state))?;
+        if state.register().newest().is_some_and(|newest| !keys.contains_key(&newest)) {
+            tracing::warn!(
+                "the authority's key is missing, so no host can join or renew: copy a backup's key file to authority.key in data_dir, or \
+                 start the server and run spline authority replace"
+            );
+        }
+    }
+    require_dead(&state, config).await?;
+    if !keys.is_empty() {
+        keyring::write(dir, &keys)
+            .with_context(|| format!("can not write the authority's key: data_dir={}", dir.display()))?;
+    }
+    if state.format_level() < Level::MANAGED {
+        tracing::warn!(
+            "the copy is from before the cluster was upgraded: the previous build can not start on the restored data_dir, and no volume \
+             opens until the chunkservers run this build"
+        );
+    }
+    state.forget_members();
+    state.begin_recovery(unix_ms());
+    install(&state, dir)
+        .with_context(|| format!("can not write the tables, repeat the restore: data_dir={}", dir.display()))
+}
+
+/// Reads the tables of a data directory. Works on a copy, because opening them writes.
+fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetaState, File)> {
+    let path = from.display();
+    let mut tables = File::open(from.join(TABLES))
+        .with_context(|| format!("not a copy of a metadata server's data_dir: path={path}"))?;
+    if let Err(fs::TryLockError::WouldBlock) = tables.try_lock_shared() {
+        bail!("a metadata server runs on this directory, stop it first: path={path}");
+    }
+    let copied = File::create(copy).and_then(|mut to| std::io::copy(&mut tables, &mut to));
+    let loaded = copied.and_then(|_| Store::open(copy)?.load());
+    remove(copy)?;
+    Ok((loaded.with_context(|| format!("can not restore path={path}"))?.state, tables))
+}
+
+/// Refuses while the old group can still decide: two groups would both hand out sessions.
+async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> {
+    ensure!(
+        !state.cluster().is_empty(),
+        "this copy belongs to no cluster yet, take another one, or use --from-chunkservers"
+    );
+    let servers = &state.members().servers;
+    let known = servers.values().map(|member| member.address).chain([config.listen]);
+    let addresses: Vec<_> =
+        known.map(|address| address.to_string()).chain(config.join.iter().cloned()).collect();
+    let cards = members::answering(&addresses, state.cluster()).await;
+    let mut running: BTreeSet<_> = cards.iter().map(|card| card.address.to_string()).collect();
+    // A closed cluster gives no card to a host that it does not know. Then a port that is open must count.
+    for address in servers.values().map(|member| member.address).filter(|address| !address.ip().is_loopback())
+    {
+        if let Ok(Ok(_)) = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(address)).await {
+            running.insert(address.to_string());
+        }
+    }
+    // The group may have changed since the copy was made, so a leader counts as a majority.
+    ensure!(
+        2 * running.len() <= servers.len() && cards.iter().all(|card| !card.leads),
+        "metadata servers of this cluster still answer, and may have a majority: to add this server to them, empty data_dir and set \
+         join; to restore nevertheless, stop them first: servers={}",
+        Vec::from_iter(running).join(",")
+    );
+    // A server of an older build has no card.
+    let is_taken =
+        TcpListener::bind(config.listen).await.is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    ensure!(!is_taken, "a server runs at this one's address, stop it first: listen={}", config.listen);
+    Ok(())
+}
+
+/// Replaces the content of `dir`. The old tables go last: without their log they do not serve, but can be restored again.
+fn install(state: &MetaState, dir: &Path) -> std::io::Result<()> {
+    let (unfinished, log) = (dir.join(UNFINISHED), dir.join("raft"));
+    remove(&unfinished)?;
+    Store::open(&unfinished)?.replace(state, None)?;
+    if log.is_dir() {
+        // The directory itself may be a mount point.
+        fs::read_dir(&log)?
+            .flatten()
+            .filter(|entry| entry.path().is_file())
+            .try_for_each(|entry| remove(&entry.path()))?;
+        File::open(&log)?.sync_all()?;
+    }
+    remove(&dir.join(members::identity::FILE))?;
+    File::open(dir)?.sync_all()?;
+    fs::rename(&unfinished, dir.join(TABLES))?;
+    File::open(dir)?.sync_all()
+}
+
+fn remove(file: &Path) -> std::io::Result<()> {
+    fs::remove_file(file)
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

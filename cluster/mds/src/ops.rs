@@ -1,0 +1,13 @@
+//! What the leading metadata server does, and the state that it keeps in memory for that.
+
+pub mod audit;
+pub mod chunkservers;
+pub mod context;
+pub mod health;
+pub mod hosts;
+pub mod leadership;
+pub mod recovery;
+pub mod session;
+pub mod snapshot;
+pub mod tasks;
+pub mod volume;

@@ -1,0 +1,390 @@
+//! Operations on chunkservers: registration, heartbeats, creating the copysets, and the schedulers' tick.
+//!
+//! Called by [`crate::service`] and, for the tick, by [`crate::Mds`]. Reports update soft state. Facts that must survive this process are
+//! logged first: which chunkservers exist, which groups have had a leader, which replicas are being replaced. Must never know: generated
+//! types.
+//!
+//! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats, [`upgrade`] raises the cluster's level,
+//! [`scrub`] follows a check of all disks, [`watch`] makes the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
+
+pub mod disks;
+pub mod orders;
+pub mod registration;
+pub mod scrub;
+mod tick;
+pub mod upgrade;
+pub mod watch;
+
+use crate::ops::context::{Context, unix_ms};
+use crate::ops::health::{lack, sites};
+use crate::ops::volume::no_such_volume;
+use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
+use crate::state::MetaState;
+use crate::state::command::{Answer, Command, LeaderReport, Members};
+use crate::state::placement::{Shape, plan_copysets};
+use crate::state::record::Copyset;
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::storage::log::Revision;
+use orders::{Digests, Orders};
+use registration::{
+    Caller, DEFAULT_ZONE, Registration, admit, check_address, check_text, is_free, kept_zone,
+};
+use scrub::{RATE_MIN, Report, Scrubs, Stage};
+use spline_types::{ChunkserverId, CopysetId, Level, VolumeId, VolumeName};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// The sender of a heartbeat.
+pub struct Reporter {
+    /// Its id.
+    pub id: ChunkserverId,
+    /// The uuid of its directory; empty for an older build.
+    pub store_uuid: String,
+    /// `host:port`.
+    pub address: String,
+    /// Its failure zone; empty if it is unchanged.
+    pub zone: String,
+    /// The host from which it calls.
+    pub caller: Caller,
+    /// The newest state of the metadata that it has seen.
+    pub seen: Revision,
+    /// The cluster's level, as far as it knows.
+    pub level: Level,
+    /// How far it has come with the check of its disk. `None` for a build that can not check.
+    pub scrub: Option<Report>,
+    /// The lists that it has.
+    pub has: Digests,
+}
+
+/// The operations on chunkservers and copysets.
+#[derive(Clone)]
+pub struct Cluster {
+    context: Arc<Context>,
+    /// Held while copysets are created, so that simultaneous heartbeats do not create them twice.
+    forming: Arc<tokio::sync::Mutex<()>>,
+    plans: Arc<tick::Plans>,
+    watch: Arc<Mutex<watch::Watch>>,
+    scrubs: Arc<Mutex<Scrubs>>,
+}
+
+impl Cluster {
+    /// Uses the shared context.
+    pub fn new(context: Arc<Context>) -> Self {
+        let (forming, plans, watch, scrubs) = Default::default();
+        Self { context, forming, plans, watch, scrubs }
+    }
+
+    /// Registers a store and returns its id. The same store always gets the same id. The caller calls [`Self::form_copysets`] once the host
+    /// of that id is recorded.
+    ///
+    /// # Errors
+    /// See [`admit`]; and `Precondition` if its election time differs from the cluster's.
+    pub async fn register(&self, asked: Registration, caller: Caller) -> Result<ChunkserverId, Refusal> {
+        self.context.may_admit().await?;
+        let admitted = self
+            .context
+            .ledger
+            .read(|state| admit(state, &self.context.topology(), &asked, caller, Instant::now()));
+        let zone = admitted.await?.inspect_err(|refusal| {
+            if refusal.kind == RefusalKind::Unavailable {
+                let text = format!("{refusal}");
+                self.context.topology().turned_away(&asked.address, text, Instant::now());
+            }
+        })?;
+        let Registration { store_uuid, address, election_max_ms, replaces, newest_level, .. } = asked;
+        let command = Command::RegisterChunkserver {
+            store_uuid,
+            address: address.clone(),
+            zone: zone.clone(),
+            replaces,
+            election_max_ms,
+            now_ms: unix_ms(),
+        };
+        let id = match self.context.ledger.propose(command).await? {
+            Answer::Chunkserver(id) => id,
+            answer => {
+                return Err(Refusal::internal(format!(
+                    "unexpected answer to a registration: answer={answer:?}"
+                )));
+            }
+        };
+        tracing::info!(%id, address, zone, "chunkserver registered");
+        self.context.topology().registered(id, newest_level, Instant::now());
+        self.context.has_reported();
+        Ok(id)
+    }
+
+    /// Stores a report and returns the orders for the chunkserver. Its address or zone may have changed. A chunkserver that was removed is
+    /// accepted again.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown id. `Precondition` if the id belongs to another store, or if the address is new and other hosts can not
+    /// reach it or another chunkserver may still use it.
+    pub async fn heartbeat(&self, from: Reporter, mut heartbeat: Heartbeat) -> Result<Orders, Refusal> {
+        let Reporter { id, ref store_uuid, ref address, ref zone, caller, seen, level, scrub, has } = from;
+        self.context.seen(seen)?;
+        self.follow_level(level, heartbeat.newest_level).await?;
+        let zone = zone.trim();
+        check_address(address)?;
+        let known = self.context.ledger.read(|state| state.chunkserver(id).cloned()).await?;
+        let Some(known) = known else {
+            if self.context.ledger.peek(|state| state.has_forgotten(id)) {
+                self.context.topology().unknown_came(id, address, Instant::now());
+                return Err(crate::state::replicas::forgotten(id));
+            }
+            if !store_uuid.is_empty() && self.context.ledger.peek(MetaState::history) > 0 {
+                let command = Command::AdoptChunkserver {
+                    chunkserver: id,
+                    store_uuid: store_uuid.clone(),
+                    address: address.clone(),
+                    zone: if zone.is_empty() { DEFAULT_ZONE } else { zone }.to_owned(),
+                    now_ms: unix_ms(),
+                };
+                self.context.ledger.propose(command).await?;
+                tracing::warn!(%id, address, "chunkserver registered after the restored backup was made, and is added again");
+                return Err(Refusal::unavailable("the chunkserver was added again, repeat the report"));
+            }
+            self.context.topology().unknown_came(id, address, Instant::now());
+            return Err(Refusal::not_found(format!("no such chunkserver, register first: id={id}")));
+        };
+        if !store_uuid.is_empty() && known.store_uuid != *store_uuid {
+            self.context.topology().unknown_came(id, address, Instant::now());
+            return Err(Refusal::precondition(format!(
+                "chunkserver {id} has another disk here; was this metadata server restored from an old backup: store={store_uuid} known={}",
+                known.store_uuid
+            )));
+        }
+        if known.address.as_ref() != Some(address) {
+            caller.is_reached_at(address)?;
+            let is_free = self.context.ledger.peek(|state| {
+                is_free(state, &self.context.topology(), address, &known.store_uuid, Instant::now())
+            });
+            is_free.map_err(|refusal| Refusal::precondition(refusal.message))?;
+            let moved = Command::MoveChunkserver { chunkserver: id, address: address.to_owned() };
+            self.context.ledger.propose(moved).await?;
+            tracing::info!(%id, address, "chunkserver moved");
+        }
+        let kept = self.context.ledger.peek(|state| kept_zone(state, &known));
+        let zone = if zone.is_empty() { &kept } else { zone };
+        // One that was removed because its disk hangs is not back yet.
+        let hangs = heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
+        if (zone != known.zone || known.gone) && !hangs {
+            check_text("zone", zone)?;
+            // The same values as at its registration, except for the zone.
+            let registered = Command::RegisterChunkserver {
+                store_uuid: known.store_uuid,
+                address: address.to_owned(),
+                zone: zone.to_owned(),
+                replaces: None,
+                election_max_ms: 0,
+                now_ms: unix_ms(),
+            };
+            self.context.ledger.propose(registered).await?;
+            match known.gone {
+                true => {
+                    tracing::warn!(%id, "a removed chunkserver is back with its data: replicas not rebuilt elsewhere are used again")
+                }
+                false => tracing::info!(%id, zone, before = known.zone, "chunkserver has changed its zone"),
+            }
+        }
+        // Only a warning, because a metadata server in a container takes its own host for another one.
+        heartbeat.misled = caller == Caller::Elsewhere && caller.is_reached_at(address).is_err();
+        let counts = &self.context.metrics.heartbeats;
+        let mut leading = Vec::new();
+        for replica in heartbeat.replicas.iter_mut().filter(|replica| replica.leader) {
+            // The usage may be large, and is not logged.
+            let usage = std::mem::take(&mut replica.usage);
+            counts.usage_pairs.inc_by(usage.len() as u64);
+            leading.push(replica.clone());
+            replica.usage = usage;
+        }
+        self.context.topology().report(id, heartbeat, Instant::now());
+        self.context.topology().judge_health(id, &self.context.config, Instant::now());
+        self.context.has_reported();
+        // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
+        self.context.ledger.peek(MetaState::require_recovered)?;
+        self.learn(&leading).await;
+        self.form_copysets().await;
+        self.scrubs().report(id, scrub);
+        let scrub = self.scrubs().order(id);
+        let orders = self.orders(id, has);
+        counts.rows.inc_by(orders.rows as u64);
+        counts.listed.inc_by((orders.book.len() + orders.assignments.len()) as u64);
+        Ok(Orders { scrub, ..orders })
+    }
+
+    /// Removes a chunkserver whose disk an operator has declared lost. Returns in how many copysets it had a replica.
+    ///
+    /// # Errors
+    /// `NotFound`; `Precondition` while it is up, unless its disk hangs.
+    pub async fn lose(&self, id: ChunkserverId) -> Result<u32, Refusal> {
+        let look = |state: &MetaState| {
+            let is_in = |copyset: &Copyset| copyset.servers().contains(&id);
+            let copysets = state.copysets().filter(|(_, copyset)| is_in(copyset)).count() as u32;
+            state.chunkserver(id).map(|server| (server.gone, copysets))
+        };
+        let Some((is_gone, copysets)) = self.context.ledger.read(look).await? else {
+            return Err(Refusal::not_found(format!("no such chunkserver: id={id}")));
+        };
+        let now = Instant::now();
+        if self.context.topology().is_starting(now) {
+            return Err(Refusal::unavailable(
+                "this metadata server has just started, and does not know yet which chunkservers are up: try again in some seconds",
+            ));
+        }
+        let silent_for = self.context.topology().silent_for(id, now);
+        let hangs = self.context.topology().hangs_for(id, now).is_some();
+        if !hangs && self.context.topology().is_up(id, now) {
+            return Err(Refusal::precondition(format!(
+                "chunkserver {id} is up, so its disk is not lost; to replace it, stop it first: heard_ms_ago={}",
+                silent_for.as_millis()
+            )));
+        }
+        if !is_gone {
+            self.context.ledger.propose(Command::LoseChunkserver { chunkserver: id }).await?;
+            tracing::warn!(%id, copysets, "chunkserver is removed, its replicas are rebuilt elsewhere");
+        }
+        Ok(copysets)
+    }
+
+    /// Makes all chunkservers check their disks: all data, or only that of a volume. Each reads at most `rate` bytes per second; 0: no
+    /// limit.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown volume; `Invalid` for a rate with which it would take too long.
+    pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> Result<(), Refusal> {
+        if (1..RATE_MIN).contains(&rate) {
+            return Err(Refusal::invalid(format!(
+                "with this rate the check would take months, give at least 1M, or 0 for no limit: rate={rate}"
+            )));
+        }
+        self.context.is_newest()?;
+        let look = |state: &MetaState| volume.map(|name| state.volume_named(name).map(|volume| volume.id));
+        let found = self.context.ledger.read(look).await?;
+        if let (Some(name), Some(None)) = (volume, found) {
+            return Err(no_such_volume(name));
+        }
+        let id = found.flatten();
+        self.scrubs().begin(id, rate, unix_ms());
+        tracing::info!(
+            volume = volume.map(tracing::field::display),
+            rate,
+            "all disks are checked, as an operator has asked"
+        );
+        Ok(())
+    }
+
+    /// The last check, and how far each chunkserver has come with it.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn scrub_status(&self) -> Result<(scrub::Check, Vec<(ChunkserverId, Stage, Report)>), Refusal> {
+        let now = Instant::now();
+        let servers = |state: &MetaState| -> Vec<ChunkserverId> {
+            state.chunkservers().filter(|server| !server.gone).map(|server| server.id).collect()
+        };
+        let servers = self.context.ledger.read(servers).await?;
+        let topology = self.context.topology();
+        // After a start of this server, others may only not have reported yet.
+        let is_up = |id: &ChunkserverId| topology.is_up(*id, now) || topology.is_starting(now);
+        let are_up: Vec<bool> = servers.iter().map(is_up).collect();
+        drop(topology);
+        let scrubs = self.scrubs();
+        let stages = servers.into_iter().zip(are_up).map(|(id, is_up)| {
+            let (stage, report) = scrubs.stage(id, is_up);
+            (id, stage, report)
+        });
+        Ok((scrubs.check(), stages.collect()))
+    }
+
+    fn scrubs(&self) -> MutexGuard<'_, Scrubs> {
+        self.scrubs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Logs what leaders have reported if the state does not contain it. If that fails, the report is still accepted, because it will be
+    /// repeated.
+    async fn learn(&self, leading: &[ReplicaReport]) {
+        let commands = self.context.ledger.peek(|state| news(state, &self.context.topology(), leading));
+        for command in commands {
+            let name = command.name();
+            if let Err(refusal) = self.context.ledger.propose(command).await {
+                tracing::warn!(command = name, %refusal, "could not record what a leader reported");
+            }
+        }
+    }
+
+    fn orders(&self, id: ChunkserverId, has: Digests) -> Orders {
+        let now = Instant::now();
+        self.context.ledger.peek(|state| {
+            let topology = self.context.topology();
+            orders::orders(state, &topology, &self.transfers_in_flight(), id, has, &self.context.config, now)
+        })
+    }
+
+    /// Creates the copysets once enough chunkservers are up.
+    pub async fn form_copysets(&self) {
+        if self.context.ledger.peek(MetaState::copyset_count) > 0 {
+            return;
+        }
+        let _one_at_a_time = self.forming.lock().await;
+        let now = Instant::now();
+        let sites = self.context.ledger.peek(|state| match state.copyset_count() {
+            0 => sites(state, &self.context.topology(), now),
+            _ => Vec::new(),
+        });
+        let config = &self.context.config;
+        if lack(&sites, config).is_some() {
+            return;
+        }
+        let shape = Shape {
+            copysets: config.copysets as usize,
+            replicas: config.replicas as usize,
+            scatter_width: config.scatter_width as usize,
+        };
+        let Some(plan) = plan_copysets(&sites, shape, &mut rand::rng()) else { return };
+        let copysets: Vec<Members> = plan.into_iter().map(Members).collect();
+        let count = copysets.len();
+
+        // First, so that whoever sees copysets finds the level too.
+        if let Err(refusal) = self.reach_initial_level().await {
+            return tracing::warn!(%refusal, "could not raise the level of the new cluster");
+        }
+        match self.context.ledger.propose(Command::CreateCopysets { copysets }).await {
+            Ok(_) => tracing::info!(count, chunkservers = sites.len(), "copysets created"),
+            Err(refusal) if refusal.kind == RefusalKind::Conflict => {}
+            Err(refusal) => tracing::warn!(%refusal, "could not create copysets"),
+        }
+    }
+}
+
+/// The commands that record reports of leaders which the state does not contain yet.
+fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Vec<Command> {
+    let mut reports = Vec::new();
+    let mut reclaimed: BTreeMap<VolumeId, Vec<CopysetId>> = BTreeMap::new();
+    for replica in leading.iter().filter(|replica| topology.term(replica.copyset) <= replica.term) {
+        let report = LeaderReport {
+            copyset: replica.copyset,
+            term: replica.term,
+            index: replica.applied,
+            members: replica.members.clone(),
+            learners: replica.learners.clone(),
+        };
+        if state.copyset(replica.copyset).is_some_and(|copyset| copyset.news_in(&report)) {
+            reports.push(report);
+        }
+        // Reclaims are ordered in this sequence, so those that are done are among the first.
+        let last = replica.reclaimed.iter().max();
+        for volume in state.deletions_in(replica.copyset).take_while(|volume| Some(volume) <= last) {
+            if replica.reclaimed.contains(&volume) {
+                reclaimed.entry(volume).or_default().push(replica.copyset);
+            }
+        }
+    }
+    let mut commands: Vec<Command> =
+        reclaimed.into_iter().map(|(volume, copysets)| Command::Reclaimed { volume, copysets }).collect();
+    if !reports.is_empty() {
+        commands.push(Command::CopysetsReported { reports });
+    }
+    commands
+}

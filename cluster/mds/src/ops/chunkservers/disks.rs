@@ -1,0 +1,297 @@
+//! What operators do with disks: drain, keep, remove, maintain, and even out leaders.
+//!
+//! Called by [`crate::service`]. These operations only mark rows; the schedulers do the work. Must never know: generated types.
+
+use super::Cluster;
+use crate::ops::context::unix_ms;
+use crate::scheduler::topology::{ServerState, Topology};
+use crate::scheduler::{Limits, View, leaders, leave};
+use crate::state::MetaState;
+use crate::state::command::{Command, Members};
+use crate::state::record::Chunkserver;
+use crate::state::refusal::Refusal;
+use crate::state::replicas::Decision;
+use spline_types::ChunkserverId;
+use std::time::{Duration, Instant};
+
+/// Longest maintenance. Data has a replica less meanwhile, so a longer absence needs a drain.
+const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
+
+/// What an operator wants for some chunkservers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wish {
+    /// Move all replicas away.
+    Drain,
+    /// End drain and maintenance.
+    Keep,
+    /// Forget them; they are empty.
+    Forget,
+    /// Rebuild their replicas now; the disks are gone.
+    Lose,
+    /// Let them be away for this long.
+    Maintain(Duration),
+}
+
+/// A chunkserver, and what is left on it.
+#[derive(Clone, Debug)]
+pub struct Disk {
+    /// Its row.
+    pub row: Chunkserver,
+    /// Its host, see [`MetaState::hosts_by_chunkserver`].
+    pub host: String,
+    /// Up, down or gone.
+    pub state: ServerState,
+    /// Its replicas, including those that are being added.
+    pub replicas: usize,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Copysets that it leads.
+    pub leads: usize,
+}
+
+/// Some chunkservers at one moment.
+#[derive(Clone, Debug)]
+pub struct Disks {
+    /// Each of them.
+    pub disks: Vec<Disk>,
+    /// See [`View::is_complete`].
+    pub is_complete: bool,
+    /// They may have a replica that becomes a member although no row says so.
+    pub in_doubt: bool,
+    /// See [`leave::dependent`].
+    pub dependent: usize,
+    /// See [`crate::scheduler::Plan::obstacles`].
+    pub obstacles: Vec<String>,
+}
+
+impl Cluster {
+    /// The chunkservers that `what` names, or all. For `within`, see [`leave::dependent`].
+    ///
+    /// # Errors
+    /// `NotFound` if it names none.
+    pub async fn disks(&self, what: Option<&str>, within: Duration) -> Result<Disks, Refusal> {
+        let look = |state: &MetaState| {
+            let ids = match what {
+                Some(what) => select(state, what)?,
+                None => state.chunkservers().map(|server| server.id).collect(),
+            };
+            let view = self.view(state, Instant::now());
+            let disk = |id: &ChunkserverId| {
+                let held = || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
+                Some(Disk {
+                    row: state.chunkserver(*id)?.clone(),
+                    host: view.servers.get(id)?.host.clone(),
+                    state: view.servers.get(id)?.state,
+                    replicas: held().count(),
+                    bytes: held().map(|copyset| copyset.bytes).fold(0, u64::saturating_add),
+                    leads: held().filter(|copyset| copyset.leader == Some(*id)).count(),
+                })
+            };
+            Ok(Disks {
+                disks: ids.iter().filter_map(disk).collect(),
+                is_complete: view.is_complete,
+                in_doubt: !view.is_complete
+                    || ids
+                        .iter()
+                        .any(|id| may_yet_vote(state, &self.context.topology(), *id, Instant::now())),
+                dependent: leave::dependent(&view, &ids, within),
+                obstacles: self.plans.memory().obstacles.clone(),
+            })
+        };
+        self.context.ledger.read(look).await?
+    }
+
+    /// Carries out a wish for all chunkservers that `what` names. Returns them; forgotten ones as they were before.
+    ///
+    /// # Errors
+    /// `NotFound` if it names none; `Precondition` if the cluster can not spare them, or its level is too old; `Invalid` for a bad duration.
+    pub async fn grant(&self, wish: Wish, what: &str) -> Result<Disks, Refusal> {
+        self.context.may_decide().await?;
+        let _turn = self.plans.turn.lock().await;
+        let before = self.disks(Some(what), Duration::MAX).await?;
+        let ids: Vec<ChunkserverId> = before.disks.iter().map(|disk| disk.row.id).collect();
+        let commands = self.context.ledger.peek(|state| {
+            if wish != Wish::Lose {
+                state.require_managed("this command")?;
+            }
+            commands(wish, &ids, &self.view(state, Instant::now()), Limits::from(&self.context.config))
+        })?;
+        if wish == Wish::Forget && before.in_doubt && before.disks.iter().all(|disk| disk.replicas == 0) {
+            return Err(Refusal::precondition(format!(
+                "not all copysets have confirmed that they need no replica there: try again when all have a leader: given={what:?}"
+            )));
+        }
+        for command in commands {
+            self.context.ledger.propose(command).await?;
+        }
+        tracing::info!(
+            ?wish,
+            what,
+            chunkservers = ids.len(),
+            "chunkservers are marked, as an operator has asked"
+        );
+        match wish {
+            Wish::Forget => Ok(before),
+            _ => self.disks(Some(what), Duration::MAX).await,
+        }
+    }
+
+    /// Spreads leadership rapidly for the next seconds. Returns whether it is even.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn balance_leaders(&self) -> Result<bool, Refusal> {
+        self.context.may_decide().await?;
+        let now = Instant::now();
+        let view = self.context.ledger.read(|state| self.view(state, now)).await?;
+        let is_even = view.is_complete && leaders::are_even(&view, Limits::from(&self.context.config));
+        self.plans.memory().rapid_since = (!is_even).then_some(now);
+        Ok(is_even)
+    }
+}
+
+/// Whether a chunkserver has a replica that no row names, and that its leader has not let go. A change that is cancelled goes on for some
+/// heartbeats, and may succeed.
+fn may_yet_vote(state: &MetaState, topology: &Topology, id: ChunkserverId, now: Instant) -> bool {
+    state.chunkserver(id).is_some_and(|server| !server.gone)
+        && topology.held(id).any(|(copyset, held)| {
+            let learners = topology.leader(copyset, now).and_then(|leader| leader.learners.as_deref());
+            state.copyset(copyset).is_some_and(|row| !row.holders().any(|holder| holder == held.replica))
+                && learners.is_none_or(|learners| learners.contains(&held.replica))
+        })
+}
+
+fn commands(wish: Wish, ids: &[ChunkserverId], view: &View, limits: Limits) -> Result<Vec<Command>, Refusal> {
+    let chunkservers = Members(ids.to_vec());
+    let decision = match wish {
+        Wish::Drain if ids.iter().all(|id| view.server_is(*id, |server| server.is_draining)) => {
+            return Ok(Vec::new());
+        }
+        Wish::Drain | Wish::Lose if !view.is_complete => {
+            return Err(Refusal::unavailable(
+                "this metadata server has just begun to lead, and has not heard from all chunkservers: try again in some seconds",
+            ));
+        }
+        Wish::Drain => {
+            leave::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
+            Decision::Drain(chunkservers)
+        }
+        Wish::Lose => {
+            return match ids.iter().find(|id| view.is_up(**id)) {
+                Some(id) => Err(Refusal::precondition(format!(
+                    "chunkserver {id} is up, so its disk is not lost: drain it, or name only the lost ones"
+                ))),
+                None => Ok(ids.iter().map(|id| Command::LoseChunkserver { chunkserver: *id }).collect()),
+            };
+        }
+        Wish::Keep => Decision::Keep(chunkservers),
+        Wish::Forget => Decision::Forget(chunkservers),
+        Wish::Maintain(time) if time.is_zero() || time > MAINTENANCE_MAX => {
+            return Err(Refusal::invalid(format!(
+                "a maintenance lasts from 1s to 24h; drain a chunkserver that is away for longer: for={}s",
+                time.as_secs()
+            )));
+        }
+        Wish::Maintain(time) => {
+            leave::may_maintain(view, ids).map_err(Refusal::precondition)?;
+            let now_ms = unix_ms();
+            Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }
+        }
+    };
+    Ok(vec![Command::Place(decision)])
+}
+
+/// The chunkservers that an id, a host, an address, `host=NAME` or `zone=NAME` names. A number is an id.
+fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> {
+    let name = what.strip_prefix("host=").unwrap_or(what).trim_matches(['[', ']']);
+    let is_meant =
+        |(server, host): &(&Chunkserver, &str)| match (what.parse::<u32>(), what.strip_prefix("zone=")) {
+            (Ok(id), _) => server.id.get() == id,
+            (_, Some(zone)) => server.zone == zone,
+            _ => {
+                (!name.is_empty() && host.eq_ignore_ascii_case(name))
+                    || server.address_host() == Some(name)
+                    || server.address.as_deref() == Some(what)
+            }
+        };
+    let servers = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
+    let ids: Vec<_> = servers.filter(is_meant).map(|(server, _)| server.id).collect();
+
+    let is_host = state.register().hosts.keys().any(|host| host.as_str().eq_ignore_ascii_case(name));
+    match (ids.is_empty(), is_host) {
+        (false, _) => Ok(ids),
+        (true, true) => Err(Refusal::not_found(format!(
+            "this host has no chunkservers, see spline host ls: given={what:?}"
+        ))),
+        (true, false) => Err(Refusal::not_found(format!(
+            "no such chunkserver: give an id, a host or zone=NAME as spline cluster status shows them: given={what:?}"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::topology::{Heartbeat, ReplicaReport};
+    use spline_types::{CopysetId, ReplicaId};
+
+    fn cluster() -> MetaState {
+        let mut state = MetaState::default();
+        for (address, zone) in [("a:1", "z1"), ("a:2", "z2"), ("[::1]:1", "z2")] {
+            let (store_uuid, address, zone) = (address.into(), address.into(), zone.into());
+            let command = Command::RegisterChunkserver {
+                store_uuid,
+                address,
+                zone,
+                election_max_ms: 1,
+                replaces: None,
+                now_ms: 1,
+            };
+            state.apply(&command).expect("registered");
+        }
+        state
+            .apply(&Command::CreateCopysets { copysets: vec![Members(vec![ChunkserverId::new(1)])] })
+            .expect("created");
+        state
+    }
+
+    #[test]
+    fn chunkservers_are_named_by_id_host_address_or_zone() {
+        let mut state = cluster();
+        state.set_owner(1, "store1");
+        state.set_owner(3, "2");
+        let named = |what| {
+            select(&state, what).unwrap_or_default().iter().map(ToString::to_string).collect::<String>()
+        };
+        assert_eq!(["store1", "Store1", "host=store1", "host=2"].map(named), ["12", "12", "12", "3"]);
+        assert_eq!(["2", "a", "a:1", "zone=z2", "::1", "[::1]"].map(named), ["2", "12", "1", "23", "3", "3"]);
+        assert_eq!(["", "4", "z1", "zone=", "host="].map(named), [""; 5]);
+    }
+
+    #[test]
+    fn the_newcomer_of_a_cancelled_change_counts_until_its_leader_lets_it_go() {
+        let (state, now) = (cluster(), Instant::now());
+        let [old, new] = [0, 1].map(|number| ReplicaId::new(ChunkserverId::new(number + 1), number));
+        let mut topology = Topology::new(Duration::from_secs(5), now);
+        let mut after = |replica: ReplicaId, members, learners| {
+            let report = ReplicaReport {
+                copyset: CopysetId::new(1),
+                replica,
+                leader: replica == old,
+                members,
+                learners,
+                ..Default::default()
+            };
+            topology.report(
+                replica.chunkserver(),
+                Heartbeat { replicas: vec![report], ..Default::default() },
+                now,
+            );
+            may_yet_vote(&state, &topology, new.chunkserver(), now)
+        };
+        assert!(after(new, vec![], vec![]), "no leader is known");
+        assert!(after(old, vec![old], vec![new]));
+        assert!(after(old, vec![], vec![]), "the members are changing");
+        assert!(!after(old, vec![old], vec![]));
+    }
+}

@@ -1,0 +1,196 @@
+//! The answer to a heartbeat: addresses, replicas to hold, and operators and deletions to carry out.
+//!
+//! Called by [`super::Cluster`]. Has no side effects. Must never know: generated types, the log.
+
+use super::scrub::Check;
+use crate::config::Config;
+use crate::scheduler::topology::Topology;
+use crate::state::MetaState;
+use crate::state::record::Chunkserver;
+use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::{Duration, Instant};
+
+/// Heartbeat interval while a chunkserver waits for its copysets, or these for their leaders; also while it takes part in a change,
+/// which takes several heartbeats. Not during the copy: that may take hours, and the leader reports its end at once.
+pub const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long after its start a chunkserver may report so often. Copysets without a leader by then will not get one soon.
+const BUSY_LIMIT: Duration = Duration::from_secs(30);
+/// Most reclaims in one answer. The next answer contains further ones.
+const RECLAIMS_MAX: usize = 1000;
+/// A new metadata leader asks for all usage in so many parts, because millions of pairs at once would hold up its other calls.
+const USAGE_PARTS: usize = 4;
+/// The usage of so many copysets is asked for at once in any case.
+const USAGE_WANTED_MIN: usize = 16;
+
+/// Identify the lists that a chunkserver has. They depend only on the content, so they outlast the metadata leader. 0: no list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Digests {
+    /// Of the address book.
+    pub book: u64,
+    /// Of its assignments.
+    pub assignments: u64,
+}
+
+/// A change of members that a copyset's leader must make.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberChange {
+    /// The copyset.
+    pub copyset: CopysetId,
+    /// The new replicas.
+    pub add: Vec<ReplicaId>,
+    /// The replicas that leave when the new ones have caught up.
+    pub remove: Vec<ReplicaId>,
+}
+
+/// A replica that the chunkserver should hold.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Assignment {
+    /// The copyset.
+    pub copyset: CopysetId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The replica is being added: create it empty if it does not exist.
+    pub joins: bool,
+    /// All replicas of the copyset. One that is being added comes last.
+    pub members: Vec<ReplicaId>,
+    /// The group never had a leader: its first member must initialise it.
+    pub bootstrap: bool,
+}
+
+/// The answer to a heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Orders {
+    /// Time until the next report.
+    pub interval: Duration,
+    /// All chunkservers that have an address.
+    pub book: Vec<Place>,
+    /// All replicas that the chunkserver should hold.
+    pub assignments: Vec<Assignment>,
+    /// Replicas that it has reported and that are no longer members.
+    pub removed: Vec<(CopysetId, ReplicaId)>,
+    /// Changes of members in copysets that it leads.
+    pub changes: Vec<MemberChange>,
+    /// Transfers of leadership for copysets that it leads.
+    pub transfers: Vec<(CopysetId, ChunkserverId)>,
+    /// Deleted volumes whose chunks it must remove from copysets that it leads.
+    pub reclaims: Vec<(CopysetId, VolumeId)>,
+    /// Chunkservers without room for another chunk.
+    pub full: Vec<ChunkserverId>,
+    /// It should lead nothing that another one can.
+    pub is_demoted: bool,
+    /// The check of its disk that it should make.
+    pub scrub: Option<Check>,
+    /// Identify `book` and `assignments`. A list is empty if the chunkserver has it already.
+    pub digests: Digests,
+    /// Copysets whose usage its next report must have whole.
+    pub usage_wanted: Vec<CopysetId>,
+    /// Rows of copysets and deletions that were looked at for this heartbeat, each counted once.
+    pub rows: usize,
+}
+
+/// The address and identity of a chunkserver.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Place {
+    /// Its id.
+    pub id: ChunkserverId,
+    /// `host:port`.
+    pub address: String,
+    /// The uuid of its data directory. If a chunkserver with another uuid answers at this address, it is the wrong one.
+    pub store_uuid: String,
+}
+
+/// The orders for chunkserver `id`. `transfers` are the transfers of leadership in progress, each with its copyset and next leader.
+pub fn orders(
+    state: &MetaState,
+    topology: &Topology,
+    transfers: &BTreeMap<CopysetId, ChunkserverId>,
+    id: ChunkserverId,
+    has: Digests,
+    config: &Config,
+    now: Instant,
+) -> Orders {
+    let mut orders = Orders {
+        interval: config.heartbeat,
+        book: book(state),
+        is_demoted: topology.demotion(id, now).is_some(),
+        full: state.chunkservers().map(|server| server.id).filter(|id| topology.is_full(*id)).collect(),
+        ..Orders::default()
+    };
+    let mut waiting = state.copyset_count() == 0;
+    let mut led = 0_usize;
+    let mut is_changing = false;
+    for (copyset, row) in state.copysets_of(id) {
+        orders.rows += 1;
+        let leader = topology.leader(copyset, now).map(|leader| leader.chunkserver);
+        // If there are two, the older one is being removed.
+        let own = row.holders().filter(|holder| holder.chunkserver() == id).max();
+        if let Some(replica) = own {
+            let joins = !row.replicas.contains(&replica);
+            let members = row.holders().collect();
+            orders.assignments.push(Assignment { copyset, replica, joins, members, bootstrap: !row.led });
+            waiting |= leader.is_none();
+            is_changing |= joins && leader.is_some() && !topology.is_copying(copyset);
+        }
+        if leader != Some(id) {
+            continue;
+        }
+        led += 1;
+        if topology.wants_usage(copyset) {
+            orders.usage_wanted.push(copyset);
+        }
+        if let Some(change) = row.change() {
+            is_changing |= !topology.is_copying(copyset);
+            orders.changes.push(MemberChange { copyset, add: change.add, remove: change.remove });
+        } else if let Some(to) = transfers.get(&copyset) {
+            orders.transfers.push((copyset, *to));
+        }
+        let room = RECLAIMS_MAX - orders.reclaims.len();
+        orders.reclaims.extend(state.deletions_in(copyset).map(|volume| (copyset, volume)).take(room));
+    }
+    let removed = topology.held(id).filter(|(copyset, held)| {
+        if orders
+            .assignments
+            .binary_search_by_key(&(*copyset, held.replica), |own| (own.copyset, own.replica))
+            .is_ok()
+        {
+            return false;
+        }
+        orders.rows += 1;
+        let learners = topology.leader(*copyset, now).and_then(|leader| leader.learners.as_deref());
+        let row = state.copyset(*copyset).zip(learners);
+        row.is_some_and(|(row, learners)| row.has_removed(held.replica, learners))
+    });
+    orders.removed = removed.map(|(copyset, held)| (copyset, held.replica)).collect();
+    if is_changing || (waiting && topology.up_for(id, now) < BUSY_LIMIT) {
+        orders.interval = BUSY_INTERVAL.min(config.heartbeat);
+    }
+    orders.rows += orders.reclaims.len();
+    orders.usage_wanted.truncate(led.div_ceil(USAGE_PARTS).max(USAGE_WANTED_MIN));
+    orders.digests = Digests {
+        book: unless_known(&mut orders.book, has.book),
+        assignments: unless_known(&mut orders.assignments, has.assignments),
+    };
+    orders
+}
+
+/// Returns the digest of a list, and empties the list if that is the known one. If another build hashes otherwise, it is sent once more.
+fn unless_known<T: Hash>(list: &mut Vec<T>, known: u64) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    list.hash(&mut hasher);
+    let digest = hasher.finish().max(1);
+    if digest == known {
+        list.clear();
+    }
+    digest
+}
+
+/// The addresses of all chunkservers. Omits stores that have lost their address to another one.
+pub fn book(state: &MetaState) -> Vec<Place> {
+    let place = |server: &Chunkserver| {
+        let address = server.address.clone()?;
+        Some(Place { id: server.id, address, store_uuid: server.store_uuid.clone() })
+    };
+    state.chunkservers().filter(|server| !server.gone).filter_map(place).collect()
+}

@@ -1,0 +1,197 @@
+//! Raises the cluster's level once all processes know the next one. It is never lowered.
+//!
+//! Called by [`crate::service`], with each heartbeat, and before the first copysets are created. Must never know: which formats a level
+//! changes.
+
+use super::Cluster;
+use crate::ops::session::lease::Leases;
+use crate::scheduler::topology::Topology;
+use crate::state::command::Command;
+use crate::state::record::Volume;
+use crate::state::refusal::Refusal;
+use crate::state::{MetaState, named};
+use spline_types::Level;
+use std::time::Instant;
+
+/// Most chunkservers that a refusal names.
+const NAMED_MAX: usize = 8;
+
+impl Cluster {
+    /// Raises the level to the newest that this build knows. Returns the old and the new level. With `force`, ignores gateways that
+    /// have not closed their volumes but whose leases have expired.
+    ///
+    /// # Errors
+    /// `Precondition` while a chunkserver, or a gateway with an open volume, may be too old. `Unavailable` for some seconds after a start.
+    pub async fn raise_level(&self, force: bool) -> Result<(Level, Level), Refusal> {
+        let level = self.context.ledger.read(MetaState::level).await?;
+        if level >= Level::newest() {
+            return Ok((level, level));
+        }
+        self.context.is_newest()?;
+        let next = Level::newest();
+        let now = Instant::now();
+        self.context.ledger.peek(|state| may_follow(state, &self.context.topology(), next, now))?;
+        if force {
+            self.context.ledger.peek(|state| are_gone(state, &self.context.leases(), next, now))?;
+        }
+        self.context.ledger.propose(Command::RaiseLevel { level: next, force }).await?;
+        tracing::info!(level = %next, "the cluster's level is raised, older builds are refused from now on");
+        Ok((level, next))
+    }
+
+    /// Raises the level of a new cluster to `initial_level`, or as far as its processes know. This happens only once, so that whoever
+    /// installs a newer build later can still go back.
+    pub(super) async fn reach_initial_level(&self) -> Result<(), Refusal> {
+        let wanted = Level::new(self.context.config.initial_level);
+        let workers = self.context.crew().living(Instant::now()).map(|(_, worker)| worker.newest_level).min();
+        let level = self.context.ledger.peek(|state| {
+            initial_level(state, &self.context.topology(), workers.map_or(wanted, |known| known.min(wanted)))
+        });
+        let Some(level) = level else { return Ok(()) };
+
+        self.context.ledger.propose(Command::RaiseLevel { level, force: false }).await?;
+        tracing::info!(%level, "the new cluster has its level, builds that do not know it are refused");
+        Ok(())
+    }
+
+    /// Refuses a chunkserver that is too old. If a chunkserver knows of a newer level than this server, the metadata was restored from an
+    /// older backup, and the level is raised.
+    pub(super) async fn follow_level(&self, heard: Level, newest: Level) -> Result<(), Refusal> {
+        let level = self.context.ledger.peek(MetaState::level);
+        newest.is_enough_for(level).map_err(Refusal::precondition)?;
+        if heard > level {
+            if let Err(why) = heard.is_known() {
+                tracing::error!("{why}");
+                return Err(Refusal::precondition(why));
+            }
+            tracing::warn!(level = %heard, before = %level, "the cluster had a newer level than this metadata, and keeps it");
+            self.context.ledger.propose(Command::RaiseLevel { level: heard, force: true }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The highest level up to `limit` that all chunkservers, and all gateways with open volumes, know. `None` if the cluster has it, or is
+/// not a new one of this build.
+fn initial_level(state: &MetaState, topology: &Topology, limit: Level) -> Option<Level> {
+    let servers =
+        state.chunkservers().filter(|server| !server.gone).map(|server| topology.newest_level(server.id));
+    let gateways = state.volumes().filter_map(|volume| Some(volume.session.as_ref()?.gateway.level));
+    let level = servers.chain(gateways).fold(limit, Level::min);
+
+    let is_new = state.format_level() >= Level::newest() && state.history() == 0;
+    (is_new && level > state.level()).then_some(level)
+}
+
+/// Refuses unless every chunkserver has reported that it knows `next`, except those that were declared lost.
+fn may_follow(state: &MetaState, topology: &Topology, next: Level, now: Instant) -> Result<(), Refusal> {
+    let knows = |id| {
+        let report = topology.server(id).and_then(|server| server.report.as_ref());
+        // Another build may have been installed on a chunkserver that is silent.
+        topology.is_up(id, now) && report.is_some_and(|report| report.newest_level >= next)
+    };
+    let old: Vec<String> = (state.chunkservers())
+        .filter(|server| !server.gone && !knows(server.id))
+        .map(|server| server.id.to_string())
+        .collect();
+    if (!old.is_empty() || state.chunkservers().next().is_none()) && topology.is_starting(now) {
+        return Err(Refusal::unavailable(
+            "this metadata server has just started, and has not heard from all chunkservers yet: try again in some seconds",
+        ));
+    }
+    match old.as_slice() {
+        [] => Ok(()),
+        old => Err(Refusal::precondition(format!(
+            "chunkservers do not know the next level, or are silent: install the new build there and start them; if a disk is lost, \
+             remove its chunkserver with spline cluster rm ID --lost: level={next} chunkservers={} count={}",
+            old[..old.len().min(NAMED_MAX)].join(","),
+            old.len()
+        ))),
+    }
+}
+
+/// Refuses while a gateway that may be too old renews its leases, because its guests would have to wait.
+fn are_gone(state: &MetaState, leases: &Leases, next: Level, now: Instant) -> Result<(), Refusal> {
+    let is_held = |volume: &&Volume| !leases.left(volume.id, volume.epoch, now).is_zero();
+    let held: Vec<&Volume> = state.behind(next).filter(is_held).collect();
+    match held.as_slice() {
+        [] => Ok(()),
+        held => Err(Refusal::precondition(format!(
+            "gateways with open volumes do not know the next level, and are running or were until recently: install the new build there \
+             and reload them, or wait until their leases have expired: level={next} {}",
+            named(held)
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::topology::Heartbeat;
+    use crate::state::refusal::RefusalKind;
+    use spline_types::ChunkserverId;
+    use std::time::Duration;
+
+    #[test]
+    fn a_new_cluster_begins_at_the_level_that_its_first_chunkservers_know() {
+        let (newest, now) = (Level::newest(), Instant::now());
+        let begins_at = |founded_at, known: [Level; 2], limit| {
+            let (mut state, mut topology) =
+                (MetaState::default(), Topology::new(Duration::from_secs(5), now));
+            state.apply(&Command::FoundAt { level: founded_at }).expect("founded");
+            for (number, known) in (1..).zip(known) {
+                let command = Command::RegisterChunkserver {
+                    store_uuid: format!("store{number}"),
+                    address: format!("10.0.0.{number}:6800"),
+                    zone: format!("z{number}"),
+                    election_max_ms: 1000,
+                    replaces: None,
+                    now_ms: 1,
+                };
+                state.apply(&command).expect("registered");
+                topology.registered(ChunkserverId::new(number), known, now);
+            }
+            initial_level(&state, &topology, limit)
+        };
+
+        assert_eq!(begins_at(newest, [newest; 2], newest), Some(newest));
+        assert_eq!(begins_at(newest, [newest, Level::SNAPSHOTS], newest), Some(Level::SNAPSHOTS));
+        assert_eq!(begins_at(newest, [newest; 2], Level::NAMED), Some(Level::NAMED));
+        assert_eq!(begins_at(newest, [newest; 2], Level::FIRST), None);
+        assert_eq!(begins_at(Level::SNAPSHOTS, [newest; 2], newest), None, "its founder may be put back");
+    }
+
+    #[test]
+    fn the_level_waits_for_chunkservers_and_gateways() {
+        let down_after = Duration::from_secs(5);
+        let start = Instant::now();
+        let (mut state, mut topology) = (MetaState::default(), Topology::new(down_after, start));
+        for number in 1..=3 {
+            let command = Command::RegisterChunkserver {
+                store_uuid: format!("store{number}"),
+                address: format!("10.0.0.{number}:6800"),
+                zone: format!("z{number}"),
+                election_max_ms: 1000,
+                replaces: None,
+                now_ms: 1,
+            };
+            state.apply(&command).expect("registered");
+        }
+        let next = Level::new(2);
+        let reports = |newest_level| Heartbeat { newest_level, ..Heartbeat::default() };
+        topology.report(ChunkserverId::new(1), reports(next), start);
+        topology.report(ChunkserverId::new(2), reports(Level::NAMED), start);
+        let asked = |state: &MetaState, topology: &Topology, now| may_follow(state, topology, next, now);
+        let refused = asked(&state, &topology, start).expect_err("others may not have been heard yet");
+        assert_eq!(refused.kind, RefusalKind::Unavailable);
+        let late = start + down_after;
+        let refused = asked(&state, &topology, late).expect_err("one is old, two are silent");
+        assert!(refused.message.ends_with("level=2 chunkservers=1,2,3 count=3"), "{refused}");
+        topology.report(ChunkserverId::new(2), reports(next), late);
+        let refused = asked(&state, &topology, late).expect_err("the first has fallen silent");
+        assert!(refused.message.ends_with("chunkservers=1,3 count=2"), "{refused}");
+        topology.report(ChunkserverId::new(1), reports(next), late);
+        state.apply(&Command::LoseChunkserver { chunkserver: ChunkserverId::new(3) }).expect("given up");
+        asked(&state, &topology, late).expect("all know it");
+    }
+}

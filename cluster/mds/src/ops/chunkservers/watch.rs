@@ -1,0 +1,199 @@
+//! Watches the cluster's condition: sets the gauges, logs what gets worse or better, and makes the status.
+//!
+//! Called by the tick and by [`crate::service`]. Its lock is taken after that of the topology. Must never know: generated types.
+
+use super::Cluster;
+use crate::metrics::Levels;
+use crate::ops::context::unix_ms;
+use crate::ops::health::changes::{Change, Told};
+use crate::ops::health::survey::{Health, Share, Survey};
+use crate::ops::health::time_left::Goal;
+use crate::ops::health::{Condition, Past, Scene, condition};
+use crate::ops::hosts::plan::View;
+use crate::scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
+use crate::scheduler::view::server_state;
+use crate::state::MetaState;
+use crate::state::record::Chunkserver;
+use crate::state::refusal::Refusal;
+use spline_types::Level;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The pause between two looks for each copyset, so that they take a small share of the time in any cluster: 2 s in the largest.
+const PAUSE_PER_COPYSET: Duration = Duration::from_micros(200);
+
+/// What is kept between two looks.
+#[derive(Default)]
+pub(super) struct Watch {
+    told: Told,
+    past: Past,
+    next: Option<Instant>,
+}
+
+/// The cluster as operators see it.
+pub struct Status {
+    /// The cluster's id.
+    pub cluster: String,
+    /// Its level.
+    pub level: Level,
+    /// Number of volumes.
+    pub volumes: usize,
+    /// Writes and warnings.
+    pub condition: Condition,
+    /// All chunkservers.
+    pub servers: Vec<ServerStatus>,
+    /// All copysets.
+    pub copysets: Vec<Health>,
+    /// Set while replicas are due to be rebuilt.
+    pub rebuild: Option<Left>,
+}
+
+/// A chunkserver as operators see it.
+pub struct ServerStatus {
+    /// Its row.
+    pub row: Chunkserver,
+    /// Its host, see [`MetaState::hosts_by_chunkserver`].
+    pub host: String,
+    /// Up, down or gone.
+    pub state: ServerState,
+    /// Why it should lead nothing.
+    pub demoted: Option<Cause>,
+    /// Its last report.
+    pub report: Heartbeat,
+    /// Time since that.
+    pub silent_for: Duration,
+    /// Its replicas.
+    pub share: Share,
+    /// Set while it is drained.
+    pub drain: Option<Left>,
+    /// The rest of its maintenance.
+    pub maintained_for: Duration,
+}
+
+/// What is still to be copied.
+#[derive(Clone, Copy, Default)]
+pub struct Left {
+    /// Bytes.
+    pub bytes: u64,
+    /// The time that they take, if the speed is known.
+    pub time: Option<Duration>,
+}
+
+impl Cluster {
+    /// Sets the gauges and logs changes of the condition, if that is due.
+    pub(super) fn watch(&self, now: Instant) {
+        if self.watched().next.is_some_and(|next| now < next) {
+            return;
+        }
+        let sessions = self.context.leases().alive(now);
+        let waiters = self.context.waiters().prune(now);
+        let transfers = self.transfers_in_flight().len();
+        let (levels, changes) = self.context.ledger.peek(|state| {
+            let topology = self.context.topology();
+            let scene = self.scene(state, &topology);
+            let survey = Survey::of(&scene);
+            let mut watch = self.watched();
+            watch.next = Some(now + PAUSE_PER_COPYSET * survey.copysets.len() as u32);
+            watch.past.note(&scene, &survey);
+            let condition = self.condition(&scene, &survey, &watch.past);
+            let changes = if topology.is_starting(now) { Vec::new() } else { watch.told.changes(&condition) };
+            let servers_in =
+                |wanted| state.chunkservers().filter(|server| state_of(&scene, server) == wanted).count();
+            let levels = Levels {
+                volumes: state.volume_count(),
+                deletions: state.deletions().count(),
+                sessions,
+                waiters,
+                operators: survey.changing + transfers,
+                chunkservers: [ServerState::Up, ServerState::Down, ServerState::Gone]
+                    .map(|wanted| (wanted.name(), servers_in(wanted)))
+                    .to_vec(),
+                copysets: ["healthy", "degraded", "unavailable"]
+                    .map(|name| (name, survey.count(|health| health.state == name)))
+                    .to_vec(),
+                condition,
+                level: state.level(),
+            };
+            (levels, changes)
+        });
+        changes.iter().for_each(Change::log);
+        self.context.metrics.set(&levels);
+    }
+
+    /// The cluster as it is now.
+    ///
+    /// # Errors
+    /// `Unavailable` if this server does not lead.
+    pub async fn status(&self) -> Result<Status, Refusal> {
+        // Only the lead is proven: in a large cluster, the look may take longer than the lease lasts.
+        self.context.ledger.read(|_| ()).await?;
+        Ok(self.context.ledger.peek(|state| self.status_of(state)))
+    }
+
+    fn status_of(&self, state: &MetaState) -> Status {
+        let topology = self.context.topology();
+        let scene = self.scene(state, &topology);
+        let survey = Survey::of(&scene);
+        let watch = self.watched();
+        let mut condition = self.condition(&scene, &survey, &watch.past);
+        let left = |goal| {
+            survey
+                .left
+                .get(&goal)
+                .map(|bytes| Left { bytes: *bytes, time: watch.past.speeds.time_for(goal, *bytes) })
+        };
+        let server = |(row, host): (&Chunkserver, &str)| ServerStatus {
+            row: row.clone(),
+            host: host.to_owned(),
+            state: state_of(&scene, row),
+            demoted: topology.demotion(row.id, scene.now).map(|demotion| demotion.cause),
+            report: topology.last_report(row.id).cloned().unwrap_or_default(),
+            silent_for: scene.silent_for(row.id),
+            share: survey.shares.get(&row.id).copied().unwrap_or_default(),
+            drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
+            maintained_for: scene.maintained_for(row.id),
+        };
+        let servers =
+            state.chunkservers().zip(state.hosts_by_chunkserver().into_values()).map(server).collect();
+        let rebuild = left(Goal::Rebuild);
+        drop((watch, topology));
+        condition.name_volumes(state, &survey);
+        Status {
+            cluster: state.cluster().to_owned(),
+            level: state.level(),
+            volumes: state.volume_count(),
+            condition,
+            servers,
+            copysets: survey.copysets,
+            rebuild,
+        }
+    }
+
+    fn scene<'a>(&'a self, state: &'a MetaState, topology: &'a Topology) -> Scene<'a> {
+        Scene { state, topology, config: &self.context.config, now: Instant::now(), now_ms: unix_ms() }
+    }
+
+    fn condition(&self, scene: &Scene, survey: &Survey, past: &Past) -> Condition {
+        let mut condition = condition(scene, survey, past);
+        if let Some(text) = self.context.ledger.servers_warning() {
+            condition.warn_of_metadata(text);
+        }
+        condition.warn_of_silent_gateways(scene.state, &self.context.leases(), scene.now);
+        let lacks_worker = self.context.crew().is_missing(scene.now);
+        condition.warn_of_tasks(scene.state, lacks_worker);
+        condition.warn_of_stalls(scene.state, &self.context.crew(), scene.now);
+        condition.warn_of_hosts(
+            &View { state: scene.state, reports: &self.context.reports(), now: scene.now },
+            scene.now_ms,
+        );
+        self.context.recovery.amend(scene.state, condition)
+    }
+
+    fn watched(&self) -> MutexGuard<'_, Watch> {
+        self.watch.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn state_of(scene: &Scene, server: &Chunkserver) -> ServerState {
+    server_state(server.gone, scene.topology.is_up(server.id, scene.now))
+}

@@ -1,0 +1,211 @@
+//! State that all operations share: the ledger, the soft state and the configuration.
+//!
+//! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger),
+//! topology, leases, transfers, crew, waiters, reports of hosts.
+
+use crate::config::Config;
+use crate::metrics::Metrics;
+use crate::ops::hosts::reports::Reports;
+use crate::ops::session::lease::Leases;
+use crate::ops::session::waiters::Waiters;
+use crate::ops::tasks::worker_registry::Crew;
+use crate::scheduler::topology::Topology;
+use crate::state::refusal::Refusal;
+use crate::storage::log::{Ledger, Revision};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tokio::sync::Notify;
+
+/// How often a call that waits for chunkservers checks whether it has waited long enough.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Whether this server's data is the newest. That outlasts a term.
+#[derive(Debug, Default)]
+pub struct Age {
+    /// Set once a newer revision than this server's was seen, which proves that this server runs on an old copy.
+    newer: OnceLock<Revision>,
+    confirmed: AtomicBool,
+}
+
+impl Age {
+    /// Notes that half of the chunkservers knew nothing newer, as this server or its leader has heard.
+    pub fn confirm(&self) {
+        self.confirmed.store(true, Ordering::Release);
+    }
+
+    /// Whether the data is known to be the newest.
+    pub fn is_confirmed(&self) -> bool {
+        self.confirmed.load(Ordering::Acquire) && self.newer.get().is_none()
+    }
+}
+
+/// Shared by all operations of one term.
+pub struct Context {
+    /// Replicated state.
+    pub ledger: Ledger,
+    /// The configuration.
+    pub config: Config,
+    /// The metrics.
+    pub metrics: Metrics,
+    /// The census after a restore, and the catalogue.
+    pub recovery: crate::ops::recovery::Recovery,
+    leases: Mutex<Leases>,
+    topology: Mutex<Topology>,
+    crew: Mutex<Crew>,
+    reports: Mutex<Reports>,
+    waiters: Mutex<Waiters>,
+    /// Notified of each report.
+    reported: Notify,
+    age: Arc<Age>,
+}
+
+impl Context {
+    /// Starts with empty soft state.
+    pub fn new(ledger: Ledger, config: Config, metrics: Metrics, age: Arc<Age>) -> Self {
+        let now = Instant::now();
+        let leases = Mutex::new(Leases::new(config.lease, now));
+        let mut topology = Topology::new(config.down_after, now);
+        if age.newer.get().is_some() {
+            topology.set_outdated();
+        }
+        let topology = Mutex::new(topology);
+        Self {
+            waiters: Mutex::new(Waiters::new(config.lease)),
+            ledger,
+            config,
+            metrics,
+            recovery: Default::default(),
+            leases,
+            topology,
+            reported: Notify::new(),
+            crew: Mutex::new(Crew::new(now)),
+            reports: Mutex::new(Reports::new(now)),
+            age,
+        }
+    }
+
+    /// Compares the state with `revision`, which a caller has seen. If that is newer, this server runs on an old copy of the metadata, and
+    /// refuses all decisions from then on.
+    ///
+    /// # Errors
+    /// `Unavailable`, with the remedy.
+    pub fn seen(&self, revision: Revision) -> Result<(), Refusal> {
+        let own = self.ledger.revision();
+        if revision > own && self.age.newer.set(revision).is_ok() {
+            let refusal = outdated(revision, own);
+            tracing::error!("{refusal}");
+            self.topology().set_outdated();
+        }
+        self.is_newest()
+    }
+
+    /// Checks that this server does not run on an old copy.
+    ///
+    /// # Errors
+    /// `Unavailable`, with the remedy.
+    pub fn is_newest(&self) -> Result<(), Refusal> {
+        self.age.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.ledger.revision())))
+    }
+
+    /// Waits until half of the chunkservers have reported, and none of them knew a newer state. Until then this server may run on an old
+    /// copy, so it assigns, changes and removes nothing. After `down_after`, one report is enough.
+    ///
+    /// # Errors
+    /// `Unavailable` if this is an old copy, or no chunkserver has reported.
+    pub async fn may_decide(&self) -> Result<(), Refusal> {
+        match self.wait_for_reports().await? {
+            true => Ok(()),
+            false => Err(Refusal::unavailable(
+                "no chunkserver has reported since this metadata server was started, so it can not tell whether its data is the \
+                 newest: start them",
+            )),
+        }
+    }
+
+    /// Like [`Context::may_decide`], for a chunkserver that registers. It may be the first one to report.
+    ///
+    /// # Errors
+    /// `Unavailable` if this is an old copy.
+    pub async fn may_admit(&self) -> Result<(), Refusal> {
+        self.wait_for_reports().await.map(drop)
+    }
+
+    /// Waits for reports. Returns whether any chunkserver has reported, or true if there are none.
+    async fn wait_for_reports(&self) -> Result<bool, Refusal> {
+        loop {
+            let reported = self.reported.notified();
+            let now = Instant::now();
+            self.is_newest()?;
+            if self.age.is_confirmed() {
+                return Ok(true);
+            }
+            let (heard, servers) = self.heard();
+            if 2 * heard >= servers || !self.topology().is_starting(now) {
+                return Ok(heard > 0 || servers == 0);
+            }
+            // Check again after a while even without a report, because the wait also ends by time.
+            let _ = tokio::time::timeout(LOOK_EVERY, reported).await;
+        }
+    }
+
+    /// How many chunkservers have reported, and how many there are.
+    fn heard(&self) -> (usize, usize) {
+        self.ledger.peek(|state| {
+            let topology = self.topology();
+            let servers = || state.chunkservers().filter(|server| !server.gone);
+            (servers().filter(|server| topology.server(server.id).is_some()).count(), servers().count())
+        })
+    }
+
+    /// Notifies waiting calls that a chunkserver has reported.
+    pub fn has_reported(&self) {
+        if !self.age.is_confirmed()
+            && let (heard, servers) = self.heard()
+            && 2 * heard >= servers
+        {
+            self.age.confirm();
+        }
+        self.reported.notify_waiters();
+    }
+
+    /// Locks what processes have said of their certificates.
+    pub fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks what is known of workers.
+    pub fn crew(&self) -> MutexGuard<'_, Crew> {
+        self.crew.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the leases of waiting gateways.
+    pub fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the leases.
+    pub fn leases(&self) -> MutexGuard<'_, Leases> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the reports of chunkservers.
+    pub fn topology(&self) -> MutexGuard<'_, Topology> {
+        self.topology.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The refusal of a metadata server that runs on an old copy. It is `Unavailable`, so that callers try again: maybe the disk with the
+/// newest data is only not mounted. Any other refusal would reach guests as an error.
+fn outdated(newer: Revision, own: Revision) -> Refusal {
+    Refusal::unavailable(format!(
+        "this metadata server runs on an old copy of its data, and refuses all changes: start it on the newest data, or, if that is \
+         lost, stop it, run spline-mds restore, and start it again: seen={}.{} own={}.{}",
+        newer.history, newer.index, own.history, own.index
+    ))
+}
+
+/// The wall clock, in milliseconds since 1970.
+pub fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

@@ -1,0 +1,302 @@
+//! The health of each copyset, and the condition of the whole cluster as guests experience it.
+//!
+//! Called by [`crate::service`] for `cluster status`, and by [`crate::ops::chunkservers`] for the gauges, which show the same, and before
+//! it creates copysets. Has no side effects: callers pass the time. Must never know: the log, the network, generated types.
+//!
+//! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, in the phrases of `words`; [`time_left`]
+//! reckons the time that copies take; [`changes`] logs. `tasks` warns of workers, tasks, backups and schedules, `hosts` of security,
+//! `stalls` of guests that wait and of sick disks and links.
+
+pub mod changes;
+mod copysets;
+mod hosts;
+mod servers;
+mod stalls;
+pub mod survey;
+mod tasks;
+pub mod time_left;
+mod words;
+
+use crate::config::Config;
+use crate::scheduler::topology::Topology;
+use crate::state::MetaState;
+use crate::state::placement::Site;
+use spline_types::ChunkserverId;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use survey::Survey;
+use time_left::Speeds;
+
+/// Everything that is known at one moment.
+#[derive(Clone, Copy)]
+pub struct Scene<'a> {
+    /// The metadata.
+    pub state: &'a MetaState,
+    /// The reports.
+    pub topology: &'a Topology,
+    /// The cluster's settings.
+    pub config: &'a Config,
+    /// The moment.
+    pub now: Instant,
+    /// The same by the wall clock, milliseconds since 1970.
+    pub now_ms: u64,
+}
+
+impl Scene<'_> {
+    /// How long a chunkserver has been silent, also before this server began to lead.
+    pub fn silent_for(&self, id: ChunkserverId) -> Duration {
+        let logged = self
+            .state
+            .chunkserver(id)
+            .map(|server| server.silent_since_ms)
+            .filter(|since| *since > 0 && self.topology.server(id).is_none());
+        let logged = Duration::from_millis(logged.map_or(0, |since| self.now_ms.saturating_sub(since)));
+        logged.max(self.topology.silent_for(id, self.now))
+    }
+
+    /// The rest of a chunkserver's maintenance; zero if it has none.
+    pub fn maintained_for(&self, id: ChunkserverId) -> Duration {
+        Duration::from_millis(
+            self.state
+                .chunkserver(id)
+                .map_or(0, |server| server.maintained_until_ms.saturating_sub(self.now_ms)),
+        )
+    }
+}
+
+/// What only several looks at the cluster can tell.
+#[derive(Debug, Default)]
+pub struct Past {
+    /// How fast copies get on.
+    pub speeds: Speeds,
+    /// Since when there are several builds.
+    mixed_since: Option<Instant>,
+}
+
+impl Past {
+    /// Adds a look.
+    pub fn note(&mut self, scene: &Scene, survey: &Survey) {
+        self.speeds.note(&survey.left, scene.now);
+        self.mixed_since = (servers::builds(scene).len() > 1).then(|| self.mixed_since.unwrap_or(scene.now));
+    }
+}
+
+/// What happens to writes of the worst affected guests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Writes {
+    /// They are carried out.
+    #[default]
+    GoOn,
+    /// Unknown, because this metadata server has just started, or a gateway is silent.
+    Unknown,
+    /// Writes that need new space fail; others are carried out.
+    Refused,
+    /// Reads and writes wait.
+    Wait,
+}
+
+impl Writes {
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::GoOn, Self::Unknown, Self::Refused, Self::Wait];
+
+    /// The name for programs and metric labels.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::GoOn => "go_on",
+            Self::Unknown => "unknown",
+            Self::Refused => "refused",
+            Self::Wait => "wait",
+        }
+    }
+}
+
+/// A problem that an operator should solve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Warning {
+    /// One of [`Warning::KINDS`].
+    pub kind: &'static str,
+    /// The problem and its remedy.
+    pub text: String,
+    /// What it is about, without figures that change all the time. It is logged again when this changes.
+    subject: String,
+}
+
+impl Warning {
+    /// All kinds.
+    pub const KINDS: [&'static str; 49] = [
+        "no_copysets",
+        "starting",
+        "unavailable",
+        "full",
+        "degraded",
+        "stopped",
+        "down",
+        "address",
+        "out_of_reach",
+        "damaged",
+        "differing",
+        "one_zone",
+        "one_host",
+        "old_copy",
+        "recovering",
+        "other_cluster",
+        "refusals",
+        "unknown_replicas",
+        "waiting",
+        "level",
+        "last_replica",
+        "lagging",
+        "metadata",
+        "nearly_full",
+        "no_place",
+        "unknown_servers",
+        "builds",
+        "no_worker",
+        "worker_address",
+        "backup_unserved",
+        "task_failed",
+        "schedule_failed",
+        "schedule_stale",
+        "backup_damaged",
+        "backup_mismatch",
+        "open",
+        "plain",
+        "copied_key",
+        "moved_disk",
+        "worker_role",
+        "no_certificate",
+        "replacing",
+        "key_missing",
+        "guest_waits",
+        "silent_gateway",
+        "hanging_disk",
+        "slow_disk",
+        "bad_network",
+        "relayed",
+    ];
+}
+
+/// The condition of the cluster as guests experience it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Condition {
+    /// What happens to writes.
+    pub writes: Writes,
+    /// The problems; first those that affect writes.
+    pub warnings: Vec<Warning>,
+}
+
+impl Condition {
+    pub(crate) fn warn(&mut self, writes: Writes, kind: &'static str, text: String) {
+        self.writes = self.writes.max(writes);
+        self.warnings.push(Warning { kind, text, subject: String::new() });
+    }
+
+    /// Adds a warning that does not affect writes, and is logged for each `subject`.
+    fn warn_about(&mut self, kind: &'static str, subject: String, text: String) {
+        self.warnings.push(Warning { kind, text, subject });
+    }
+
+    /// Adds that the metadata is one loss from standing still.
+    pub fn warn_of_metadata(&mut self, text: String) {
+        self.warn(Writes::GoOn, "metadata", text);
+    }
+}
+
+/// Determines the condition of the cluster from the last reports.
+pub fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Condition {
+    let Scene { state, topology, config, now, .. } = *scene;
+    let mut condition = Condition::default();
+    let total = state.copyset_count();
+    if topology.is_outdated() {
+        let text = "this metadata server runs on an old copy of its data, and refuses all changes: start it on the newest data, or run \
+                    spline-mds restore; see its log";
+        condition.warn(Writes::Unknown, "old_copy", text.to_owned());
+        // This server refuses the reports of its chunkservers, so all of them would seem to be down.
+        return condition;
+    }
+    if total == 0 {
+        let why = lack(&sites(state, topology, now), config)
+            .map_or_else(|| "they are being created".to_owned(), |lack| lack.to_string());
+        let text = format!("the cluster has no copysets yet, so nothing can be written: {why}");
+        condition.writes = Writes::Wait;
+        condition.warn_about("no_copysets", why, text);
+    }
+    stalls::warn_of_waits(&mut condition, scene);
+    copysets::warn_of_writes(&mut condition, scene, survey);
+    stalls::warn_of_sick(&mut condition, scene);
+    copysets::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
+    servers::warn_of_absent(&mut condition, scene, survey);
+    servers::warn_of_disks(&mut condition, scene, survey);
+    copysets::warn_of_places(&mut condition, scene, survey);
+    servers::warn_of_strangers(&mut condition, scene);
+    servers::warn_of_builds(&mut condition, scene, past.mixed_since);
+    condition
+}
+
+/// Whether an address such as 0.0.0.0 stands for all addresses of a host: other hosts that use it reach only themselves. False for names.
+pub fn is_unspecified(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
+}
+
+/// The chunkservers that may hold the first copysets: they are up, and others can reach them at their address.
+pub fn sites(state: &MetaState, topology: &Topology, now: Instant) -> Vec<Site> {
+    state
+        .chunkservers()
+        .zip(state.hosts_by_chunkserver().into_values())
+        .filter(|(server, _)| !server.gone && server.address.is_some() && topology.is_up(server.id, now))
+        .map(|(server, host)| Site { id: server.id, zone: server.zone.clone(), host: host.to_owned() })
+        .collect()
+}
+
+/// Why the first copysets can not be created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lack {
+    /// Too few chunkservers are up.
+    Chunkservers {
+        /// How many are up.
+        up: usize,
+        /// How many are needed.
+        needed: usize,
+    },
+    /// The chunkservers are in too few zones.
+    Zones {
+        /// Their zones.
+        zones: Vec<String>,
+        /// How many zones are needed.
+        needed: usize,
+    },
+}
+
+impl fmt::Display for Lack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Chunkservers { up, needed } => write!(
+                f,
+                "{up} of {needed} chunkservers are up; start the others, or check in their logs why they do not register"
+            ),
+            Self::Zones { zones, needed } => write!(
+                f,
+                "all chunkservers are in {} of {needed} zones ({}); set a zone of its own for each failure domain and restart them",
+                zones.len(),
+                zones.join(", ")
+            ),
+        }
+    }
+}
+
+/// What is missing for the first copysets, if anything.
+pub fn lack(sites: &[Site], config: &Config) -> Option<Lack> {
+    let (up, needed) = (sites.len(), config.chunkservers_needed());
+    if up < needed {
+        return Some(Lack::Chunkservers { up, needed });
+    }
+    let zones: BTreeSet<&str> = sites.iter().map(|site| site.zone.as_str()).collect();
+    let needed = config.replicas as usize;
+    (zones.len() < needed)
+        .then(|| Lack::Zones { zones: zones.into_iter().map(ToOwned::to_owned).collect(), needed })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,141 @@
+//! Security between hosts: tokens, certificates, the authority, and the policy.
+//!
+//! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the [register](crate::state::hosts), so the next leader carries them
+//! on; [`reports`] belong to a term. `admin` serves operators, `certificates` and `policy_sync` serve hosts. `background` is what a server
+//! does unasked, as `plan` decides. [`keyring`] has the secrets, [`own_certificate`] this host's certificate, [`workers`] the role of
+//! workers. Locks: the reports come last. Must never know: generated types, how TLS works.
+
+mod admin;
+mod background;
+mod certificates;
+pub mod keyring;
+pub mod own_certificate;
+pub mod plan;
+pub mod policy;
+mod policy_sync;
+pub mod reports;
+pub mod workers;
+
+pub use admin::Invited;
+pub use certificates::Certified;
+pub use policy_sync::Orders;
+
+use crate::node::members::Members;
+use crate::ops::context::Context;
+use crate::ops::leadership::Terms;
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::hosts::HostCommand;
+use crate::state::refusal::Refusal;
+use keyring::Keyring;
+use spline_rpc::caller::Who;
+use spline_trust::{Role, Trust};
+use spline_types::ChunkserverId;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The operations on hosts. They outlast a term, because the keys do.
+pub struct Hosts {
+    terms: Arc<Terms>,
+    members: Arc<Members>,
+    trust: Trust,
+    /// The keys of the authorities.
+    pub keyring: Keyring,
+    /// Where others reach this server.
+    address: SocketAddr,
+    /// Held while an authority is made, so that two calls make one.
+    making: tokio::sync::Mutex<()>,
+}
+
+impl Hosts {
+    /// Reads the keys. Others reach this server at `address`.
+    pub fn new(terms: Arc<Terms>, members: Arc<Members>, trust: Trust, address: SocketAddr) -> Self {
+        let keyring = Keyring::open(&terms.config.data_dir);
+        Self { terms, members, trust, keyring, address, making: Default::default() }
+    }
+
+    /// Whether a caller gets the authorities' keys, as a metadata server or for an admin's backup.
+    pub fn may_have_keys(&self, who: &Who, role: Role) -> bool {
+        self.terms.ledger.peek(|state| may_have_keys(state, who, role))
+    }
+
+    /// The addresses of the metadata servers, the leader's first.
+    pub fn servers(&self) -> Vec<String> {
+        let own = || match self.address.ip().is_unspecified() {
+            true => format!("{}:{}", own_certificate::hostname(), self.address.port()),
+            false => self.address.to_string(),
+        };
+        Some(self.members.addresses()).filter(|all| !all.is_empty()).unwrap_or_else(|| vec![own()])
+    }
+}
+
+/// A certificate alone is not enough, because the thief of an old key makes any, and must not get the new key.
+fn may_have_keys(state: &MetaState, who: &Who, role: Role) -> bool {
+    let (Some(host), Some(from)) = (&who.host, who.address) else { return who.is_known() };
+    let register = state.register();
+    let is_listed = register
+        .hosts
+        .get(&host.name)
+        .is_some_and(|row| row.roles.contains(&role) && host.generation <= row.issued);
+    is_listed && (register.phase().is_none() || state.members().is_at(from))
+}
+
+fn internal(error: spline_trust::TrustError) -> Refusal {
+    Refusal::internal(error.to_string())
+}
+
+async fn log(context: &Context, command: HostCommand) -> Result<(), Refusal> {
+    context.is_newest()?;
+    context.ledger.propose(Command::Hosts(Box::new(command))).await.map(drop)
+}
+
+/// The host for whose chunkservers a caller speaks. With `local_tls`, a caller that shows no certificate has none.
+fn host_of<'a>(context: &Context, who: &'a Who) -> Option<&'a spline_trust::HostName> {
+    who.host.as_ref().filter(|_| who.address.is_some() || !context.config.local_tls).map(|host| &host.name)
+}
+
+/// Refuses a host that speaks for the chunkserver of another one. Whoever may speak without a certificate may speak for all.
+///
+/// # Errors
+/// `Unavailable`, so that the chunkserver waits for the remedy.
+pub fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
+    let Some(host) = host_of(context, who) else { return Ok(()) };
+    let other = context
+        .ledger
+        .peek(|state| state.register().owners.get(&id.get()).filter(|owner| *owner != host).cloned());
+    other.map_or(Ok(()), |owner| {
+        context.metrics.hosts.refused("owner");
+        context.reports().note_misplaced(id, host, std::time::Instant::now());
+        Err(Refusal::unavailable(format!(
+            "chunkserver {id} belongs to host {owner}, not to {host}: if its disk was moved, run spline host adopt {host} {id}"
+        )))
+    })
+}
+
+/// Gives a chunkserver id that has no host to that of the caller.
+///
+/// # Errors
+/// `Unavailable`.
+pub async fn claim(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
+    let Some(host) = host_of(context, who) else { return Ok(()) };
+    let is_free = context.ledger.peek(|state| {
+        let register = state.register();
+        !register.owners.contains_key(&id.get())
+            && register.hosts.contains_key(host)
+            && state.chunkserver(id).is_some()
+    });
+    if is_free { log(context, HostCommand::Claim(host.clone(), id.get())).await } else { Ok(()) }
+}
+
+/// `a, b and 3 more`, so that a message fits on a screen.
+pub(crate) fn named(all: &[impl ToString]) -> String {
+    const NAMED_MAX: usize = 8;
+    let some = all.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    match all.len().saturating_sub(NAMED_MAX) {
+        0 => some,
+        more => format!("{some} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,306 @@
+//! What operators do: they add and remove hosts, open and close the cluster, and replace the authority.
+
+use super::plan::{Outsider, View};
+use super::{Hosts, internal, log, named, workers};
+use crate::ops::context::{Context, unix_ms};
+use crate::state::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Register, Roles};
+use crate::state::refusal::Refusal;
+use spline_trust::{HostName, Network, Role, Token};
+use spline_types::ChunkserverId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// How long a token is good: one hour.
+const TOKEN_LIFE_MS: u64 = 3600 * 1000;
+/// Most networks that may speak plain text. Each new connection is compared with all.
+const NETWORKS_MAX: usize = 64;
+/// How long a change waits for the servers to confirm it. That takes two of their reports, and `spline` waits 10 s for the answer.
+const SPREAD_LIMIT: Duration = Duration::from_secs(5);
+
+/// A host that may join.
+pub struct Invited {
+    /// Its name.
+    pub host: HostName,
+    /// What it joins with.
+    pub token: Token,
+    /// What is logged of that.
+    pub invitation: Invitation,
+    /// Where it was seen without a certificate.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+impl Context {
+    /// Looks at the register and the reports.
+    pub fn view<T>(&self, look: impl FnOnce(&View) -> T) -> T {
+        self.ledger.peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
+    }
+
+    /// Waits until all servers follow the present policy, so that the answer to a change means that it is in force. Returns those that
+    /// have not confirmed it in time, or never can.
+    pub async fn spread_policy(&self) -> Vec<String> {
+        let (revision, end) =
+            (self.ledger.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
+        self.settle().await;
+        loop {
+            let behind = self.view(|view| view.behind(revision));
+            if behind.is_empty() || Instant::now() >= end {
+                return [behind, self.view(|view| view.left_open(revision))].concat();
+            }
+            tokio::time::sleep(super::background::LOOK_EVERY).await;
+        }
+    }
+
+    /// Waits until this leader has heard all running processes.
+    pub(super) async fn settle(&self) {
+        let left = self.reports().unsettled_for(Instant::now());
+        tokio::time::sleep(left).await;
+    }
+}
+
+/// The hosts' names: those of their kernels, or made of an address where that name is unknown or not unique.
+pub(super) fn name_all(
+    register: &Register,
+    outsiders: &[Outsider],
+) -> Result<BTreeMap<HostName, Outsider>, Refusal> {
+    let is_unique = |name: &HostName| {
+        outsiders.iter().filter(|other| other.hostname.as_ref() == Some(name)).count() == 1
+            && register.hosts.get(name).is_none_or(|row| row.current.is_none())
+    };
+    let name = |host: &Outsider| {
+        let address =
+            host.addresses.first().map(IpAddr::to_string).unwrap_or_default().replace(['.', ':'], "-");
+        let made = || format!("host-{}", address.trim_end_matches('-')).parse().map_err(internal);
+        Ok((host.hostname.clone().filter(is_unique).map_or_else(made, Ok)?, host.clone()))
+    };
+    outsiders.iter().map(name).collect()
+}
+
+/// The roles of a host for which `asked` were named. A metadata server passes on the calls of its host's admins, so it needs their role.
+/// A worker that runs there without a certificate gets its role too, unless `asked` restricts the host.
+pub(super) fn roles_for(view: &View, name: &HostName, asked: &Roles, seen: Option<&Outsider>) -> Roles {
+    let joined = view.state.register().hosts.get(name).filter(|row| row.current.is_some());
+    let had = joined.map(|row| row.roles.clone()).unwrap_or_default();
+    let usual = Roles::from_iter([Role::Gateway, Role::Chunkserver]);
+    let is_restricted = !asked.is_empty() && (*asked == usual || !asked.is_superset(&usual));
+    let mut roles = [asked.clone(), had].into_iter().find(|roles| !roles.is_empty()).unwrap_or(usual);
+
+    if roles.contains(&Role::Mds) || runs_mds(view, name) || seen.is_some_and(|host| host.has_mds) {
+        roles.extend([Role::Mds, Role::Admin]);
+    }
+    if !is_restricted && seen.is_some_and(|host| host.has_worker) && workers::is_storable(view.state) {
+        roles.insert(Role::Worker);
+    }
+    roles
+}
+
+impl Hosts {
+    /// Makes tokens for `names`, and with `all` for each host that runs a server and has not joined.
+    ///
+    /// # Errors
+    /// `Precondition` if nobody could join: the cluster has no authority, or this server lacks its key or a certificate.
+    pub async fn add(
+        &self,
+        context: &Context,
+        names: Vec<HostName>,
+        roles: Roles,
+        all: bool,
+    ) -> Result<Vec<Invited>, Refusal> {
+        if (names.is_empty() && !all) || names.len() > HOSTS_MAX {
+            return Err(Refusal::invalid(format!(
+                "name 1 to {HOSTS_MAX} hosts, or use --all: hosts={}",
+                names.len()
+            )));
+        }
+        context.ledger.peek(|state| workers::check_roles(state, &roles))?;
+        context.reports().own.is_inviting = true;
+        self.prepare(context).await?;
+        while Self::is_too_early(context) {
+            tokio::time::sleep(super::background::LOOK_EVERY).await;
+        }
+        self.prepare(context).await?;
+        self.signer(context).map_err(|refusal| Refusal::precondition(refusal.message))?;
+        let issuer = self.own_certificate().map(|shown| shown.issuer).ok_or_else(|| {
+            let local = || format!("set listen in its configuration to an address that they reach, and restart it: listen={}", self.address);
+            let why = context.reports().own.trouble.clone().unwrap_or_else(local);
+            Refusal::precondition(format!("other hosts can not join this metadata server: {why}"))
+        })?;
+        if all {
+            context.settle().await;
+        }
+        let invited: Vec<_> = context.view(|view| {
+            let register = view.state.register();
+            let mut hosts: BTreeMap<_, _> =
+                names.into_iter().map(|name| (name, Outsider::default())).collect();
+            let outsiders = name_all(register, &view.outsiders())?;
+            if all {
+                hosts.extend(outsiders.clone());
+            }
+            let invite = |(host, Outsider { addresses, .. }): (HostName, Outsider)| {
+                let token = Token::generate(issuer).map_err(internal)?;
+                let roles = roles_for(view, &host, &roles, outsiders.get(&host));
+                let invitation = Invitation {
+                    hash: token.secret.hash(),
+                    roles,
+                    expires_ms: unix_ms() + TOKEN_LIFE_MS,
+                    is_used: false,
+                };
+                Ok(Invited { host, token, invitation, addresses })
+            };
+            hosts.into_iter().map(invite).collect::<Result<_, Refusal>>()
+        })?;
+        log(
+            context,
+            HostCommand::Invite(
+                invited.iter().map(|one| (one.host.clone(), one.invitation.clone())).collect(),
+            ),
+        )
+        .await?;
+        Ok(invited)
+    }
+
+    /// Revokes a host, and returns its chunkservers. With `force` also one that a restore has forgotten.
+    ///
+    /// # Errors
+    /// `NotFound`; `Precondition` for the leader's host, and without `force` for that of another metadata server.
+    pub async fn remove(&self, context: &Context, name: HostName, force: bool) -> Result<Vec<u32>, Refusal> {
+        self.prepare(context).await?;
+        let chunkservers = context.view(|view| {
+            if view.reports.own.host.as_ref() == Some(&name) {
+                return Err(Refusal::precondition(format!(
+                    "the leading metadata server runs on this host: let another one take over with spline mds rm, or change the host's \
+                     key with spline host renew: host={name}"
+                )));
+            }
+            if !force && !view.state.register().hosts.contains_key(&name) {
+                return Err(Refusal::not_found(format!("no such host, see spline host ls: host={name}")));
+            }
+            if !force && runs_mds(view, &name) {
+                return Err(Refusal::precondition(format!(
+                    "a metadata server runs on this host: first remove it with spline mds rm, or use --force; it has the authority's \
+                     key, so run spline authority replace afterwards: host={name}"
+                )));
+            }
+            Ok(view.state.chunkservers_by_host().remove(&name).unwrap_or_default())
+        })?;
+        log(context, HostCommand::Remove(name.clone())).await?;
+        tracing::info!(host = %name, "host is removed, as an operator has asked");
+        self.apply_policy();
+        Ok(chunkservers)
+    }
+
+    /// Orders hosts to renew their keys, all if none is named. Returns their names.
+    ///
+    /// # Errors
+    /// `NotFound`; `Precondition` without the authority's key.
+    pub async fn order_renewal(
+        &self,
+        context: &Context,
+        mut names: Vec<HostName>,
+    ) -> Result<Vec<HostName>, Refusal> {
+        self.signer(context).map_err(|refusal| Refusal::precondition(refusal.message))?;
+        if names.is_empty() {
+            names = context
+                .ledger
+                .peek(|state| state.register().joined().map(|(name, _)| name.clone()).collect());
+        }
+        log(context, HostCommand::Order(names.clone())).await.map(|()| names)
+    }
+
+    /// Gives chunkserver ids to a host.
+    ///
+    /// # Errors
+    /// `NotFound` for the host or an id.
+    pub async fn give(&self, context: &Context, host: HostName, ids: Vec<u32>) -> Result<(), Refusal> {
+        self.prepare(context).await?;
+        let unknown = context
+            .ledger
+            .peek(|state| ids.iter().find(|id| state.chunkserver(ChunkserverId::new(**id)).is_none()));
+        match unknown {
+            Some(id) => {
+                Err(Refusal::not_found(format!("no such chunkserver, see spline cluster status: id={id}")))
+            }
+            None => log(context, HostCommand::Give(host, ids)).await,
+        }
+    }
+
+    /// Ends plain text between hosts.
+    ///
+    /// # Errors
+    /// Without `force`: `Precondition`, which names those who still need it.
+    pub async fn close(&self, context: &Context, force: bool) -> Result<(), Refusal> {
+        self.prepare(context).await?;
+        if !force && context.ledger.peek(|state| state.register().plain.is_open()) {
+            context.settle().await;
+            let speakers = context.view(|view| view.speak_plain());
+            if !speakers.is_empty() {
+                return Err(Refusal::precondition(format!(
+                    "closing would cut off {}, without a certificate now or in the last 10 min: run spline host add --all, and its line \
+                     on each host; --force closes nevertheless",
+                    named(&speakers)
+                )));
+            }
+        }
+        self.set_plain(context, Plain::default()).await
+    }
+
+    /// Lets networks speak plain text, everybody if none is named.
+    ///
+    /// # Errors
+    /// `Invalid` for too many networks.
+    pub async fn open(
+        &self,
+        context: &Context,
+        networks: Vec<Network>,
+        time: Option<Duration>,
+    ) -> Result<(), Refusal> {
+        if networks.len() > NETWORKS_MAX {
+            return Err(Refusal::invalid(format!(
+                "too many networks, name larger ones: networks={} limit={NETWORKS_MAX}",
+                networks.len()
+            )));
+        }
+        self.prepare(context).await?;
+        let networks = if networks.is_empty() { Plain::everybody().networks } else { networks };
+        let until_ms = time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
+        self.set_plain(context, Plain { networks, until_ms }).await
+    }
+
+    /// Never cuts a metadata server off: without their majority nobody could join, or open the cluster again.
+    async fn set_plain(&self, context: &Context, plain: Plain) -> Result<(), Refusal> {
+        let (cut, not_ready) = context.view(|view| (view.members_cut_by(&plain), view.not_ready()));
+        if !cut.is_empty() {
+            return Err(Refusal::precondition(format!(
+                "that would cut off the metadata servers at {}: first let their hosts join, or remove them with spline mds rm",
+                named(&cut)
+            )));
+        }
+        log(context, HostCommand::SetPlain(plain, not_ready)).await?;
+        self.apply_policy();
+        Ok(())
+    }
+
+    /// Begins to replace the authority, unless a replacement is under way whose key this server has. The old key is not needed.
+    ///
+    /// # Errors
+    /// `Internal` if the key can not be written.
+    pub async fn replace(&self, context: &Context) -> Result<(), Refusal> {
+        self.prepare(context).await?;
+        let one = self.making.lock().await;
+        if context.ledger.peek(|state| state.register().phase().is_none()) || !self.has_newest_key() {
+            let certificate = self.make_authority(context).await?;
+            tracing::info!(new = %certificate.fingerprint(), "the authority is replaced, as an operator has asked");
+            log(context, HostCommand::Replace(certificate, unix_ms())).await?;
+        }
+        drop(one);
+        self.prepare(context).await
+    }
+}
+
+/// Whether a metadata server of the cluster runs on a host.
+fn runs_mds(view: &View, name: &HostName) -> bool {
+    let row = view.state.register().hosts.get(name).filter(|row| row.roles.contains(&Role::Mds));
+
+    view.reports.own.host.as_ref() == Some(name)
+        || row.is_some_and(|row| row.addresses.iter().any(|at| view.state.members().is_at(*at)))
+}

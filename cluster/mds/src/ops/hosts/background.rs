@@ -1,0 +1,241 @@
+//! What a metadata server does unasked. Each applies the policy and fetches keys. The leader makes the first authority, and logs what
+//! [`plan`] finds due.
+
+use super::keyring::{self, Keys};
+use super::{Hosts, internal, log, plan, policy};
+use crate::ops::context::{Context, unix_ms};
+use crate::service::keys::Holder;
+use crate::state::hosts::{HostCommand, Plain, Register};
+use crate::state::members::MemberId;
+use crate::state::refusal::Refusal;
+use futures_util::future::join_all;
+use spline_rpc::hosts::{Process, follow};
+use spline_rpc::leader::Leader;
+use spline_trust::{Authority, Certificate};
+use spline_types::Level;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often the duties are looked at. A revocation should take about a second in all.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How often other servers are asked for keys.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// A server that has lacked the key for so many rounds will not get it by itself.
+const LACKING_ROUNDS: u32 = 5;
+/// Least time between two handovers for the key, because its holder may have a reason to give the lead back.
+const HAND_OVER_EVERY: Duration = Duration::from_secs(30);
+/// An old generation is accepted for so many leases, which say how long a process may be stuck: a minute by default.
+const GRACE_LEASES: u32 = 6;
+/// Least and most of that. Processes need some seconds to find a new certificate and to connect anew.
+const GRACE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
+
+/// What is kept between two rounds of asking for keys.
+#[derive(Default)]
+struct Asking {
+    /// Each other server, and for how many rounds it has lacked the newest key.
+    others: BTreeMap<(MemberId, SocketAddr), (Holder, u32)>,
+    handed_over: Option<Instant>,
+}
+
+impl Hosts {
+    /// Brings the policy into force before the first connection. A server that leads already also makes authority and certificate.
+    ///
+    /// # Errors
+    /// If a new cluster can not be closed.
+    pub async fn start(&self) -> Result<(), Refusal> {
+        self.apply_policy();
+        if self.members.is_alone() && self.terms.ledger.peek(|state| state.members().is_empty()) {
+            let terms = &self.terms;
+            let context = Context::new(
+                terms.ledger.clone(),
+                terms.config.clone(),
+                terms.metrics.clone(),
+                Arc::clone(&terms.age),
+            );
+            return self.prepare(&context).await.or_else(|refusal| {
+                let is_new = terms.ledger.peek(|state| state.is_new() && !state.register().exists());
+                if is_new { Err(refusal) } else { Ok(()) }
+            });
+        }
+        Ok(())
+    }
+
+    /// Does the duties until the task is aborted.
+    pub async fn keep(self: Arc<Self>) {
+        // Apart from the others, because they may wait for a leader, which only the newest policy may let in.
+        let applying = async {
+            loop {
+                tokio::time::sleep(LOOK_EVERY).await;
+                self.apply_policy();
+            }
+        };
+        let leading = async {
+            loop {
+                tokio::time::sleep(LOOK_EVERY).await;
+                if let Err(refusal) = self.lead().await {
+                    tracing::debug!(%refusal, "hosts were not looked after");
+                }
+            }
+        };
+        let asking = async {
+            let mut asking = Asking::default();
+            loop {
+                self.exchange_keys(&mut asking).await;
+                tokio::time::sleep(ASK_EVERY).await;
+            }
+        };
+        tokio::join!(applying, leading, asking, self.keep_copy(), self.report());
+    }
+
+    /// Keeps the copy of the policy in the host's directory up to date.
+    async fn keep_copy(&self) {
+        let mut saved = 0;
+        loop {
+            if let (Some(dir), Some(policy)) = (self.trust.dir().cloned(), self.trust.policy())
+                && policy.revision != saved
+                && self.own_certificate().is_some()
+            {
+                saved = policy.revision;
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || policy::save(&dir, &policy)).await
+                {
+                    tracing::warn!(%error, "could not copy the policy to trust_dir, a restore will know less");
+                }
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Reports to the leader and renews the host's key, as every server does. A server without a directory has nothing to report.
+    async fn report(&self) {
+        if self.trust.dir().is_some() {
+            let ledger = self.terms.ledger.clone();
+            let cluster = Box::new(move || ledger.peek(|state| state.cluster().parse().ok()));
+            let leader = Arc::new(Leader::new(vec![self.address.to_string()], ASK_EVERY));
+            follow(leader, Process { name: "mds", listen: Some(self.address), cluster }).await;
+        }
+    }
+
+    async fn lead(&self) -> Result<(), Refusal> {
+        let (term, has_key) = (self.terms.current().await.ok(), self.has_newest_key());
+        self.terms.ledger.peek(|state| {
+            self.terms.metrics.hosts.set(term.as_ref().map(|_| state.register()), has_key, unix_ms())
+        });
+        let Some(context) = term.as_ref().map(|term| &term.context) else { return Ok(()) };
+        if context.ledger.peek(|state| state.format_level() < Level::SNAPSHOTS) {
+            return Ok(());
+        }
+        self.prepare(context).await?;
+        let grace = (context.config.lease * GRACE_LEASES).clamp(GRACE.0, GRACE.1);
+        for command in context
+            .ledger
+            .peek(|state| plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms()))
+        {
+            let news = match &command {
+                HostCommand::Expire(_) => Some("the time for plain text is over, the cluster is closed"),
+                HostCommand::Known(_) => Some("all hosts trust the new authority, and get its certificates"),
+                HostCommand::Only(_) => {
+                    Some("the authority is replaced; back up the metadata, for the new key")
+                }
+                _ => None,
+            };
+            log(context, command).await?;
+            news.inspect(|news| tracing::info!("{news}"));
+        }
+        Ok(())
+    }
+
+    /// Makes the authority and this host's certificate, if they are due.
+    ///
+    /// # Errors
+    /// `Precondition` below the level that has an authority.
+    pub async fn prepare(&self, context: &Context) -> Result<(), Refusal> {
+        let _one = self.making.lock().await;
+        context.reports().own.address = Some(self.address);
+        if context.ledger.peek(|state| !state.register().exists() && state.format_level() >= Level::SNAPSHOTS)
+        {
+            let certificate = self.make_authority(context).await?;
+            let (is_new, not_ready) = context.view(|view| (view.state.is_new(), view.not_ready()));
+            tracing::info!(authority = %certificate.fingerprint(), closed = is_new, "the cluster gets its authority");
+            let plain = if is_new { Plain::default() } else { Plain::everybody() };
+            log(context, HostCommand::Found(certificate, unix_ms(), plain, not_ready)).await?;
+        }
+        context.ledger.peek(|state| state.register().require())?;
+        self.apply_policy();
+        let trouble = self.certify_own_host(context).await.err().map(|error| format!("{error:#}"));
+        let (host, lacks_key) = (self.own_certificate().map(|shown| shown.host), !self.has_newest_key());
+        let own = &mut context.reports().own;
+        (own.host, own.trouble, own.lacks_key) = (host, trouble, lacks_key);
+        Ok(())
+    }
+
+    pub(super) async fn make_authority(&self, context: &Context) -> Result<Certificate, Refusal> {
+        context.is_newest()?;
+        let authority = Authority::generate().map_err(internal)?;
+        let certificate = authority.certificate().clone();
+        let kept = self.keyring.update(Keys::from([keyring::entry(authority)]), BTreeSet::new()).await;
+        kept.map(|()| certificate).map_err(|error| Refusal::internal(format!("{error:#}")))
+    }
+
+    pub(super) fn has_newest_key(&self) -> bool {
+        self.terms
+            .ledger
+            .peek(|state| state.register().newest())
+            .is_some_and(|newest| self.keyring.get(newest).is_some())
+    }
+
+    /// Gives this process the policy of its own state.
+    pub(super) fn apply_policy(&self) {
+        let applied = self.trust.policy().map_or(0, |policy| policy.revision);
+        // A server that replays the log passes authorities older than its certificate. With those it would refuse its leader.
+        let issuer = self.trust.credentials().filter(|_| !self.members.is_alone()).map(|own| own.issuer());
+        let is_due = |register: &Register| {
+            register.revision > applied && issuer.is_none_or(|issuer| register.knows(issuer))
+        };
+        if let Some(policy) =
+            self.terms.ledger.peek(|state| is_due(state.register()).then(|| policy::of(state)))
+            && let Err(error) = self.trust.apply(policy)
+        {
+            tracing::warn!(%error, "the policy could not be applied");
+        }
+    }
+
+    /// Fetches the keys that this server lacks. The leader also learns who else lacks the newest. If it can not get that, because its host
+    /// has not joined, it lets a server lead that has it: otherwise no host could ever join.
+    async fn exchange_keys(&self, asking: &mut Asking) {
+        let (trusted, retired) = self
+            .terms
+            .ledger
+            .peek(|state| (Vec::from_iter(state.register().trusted()), state.register().retired.clone()));
+        let Some(newest) = trusted.last().copied() else { return };
+        let wanted: Vec<_> =
+            trusted.into_iter().filter(|authority| self.keyring.get(*authority).is_none()).collect();
+        let term = self.terms.current().await.ok();
+        let others = if term.is_some() || !wanted.is_empty() { self.members.others() } else { Vec::new() };
+        asking.others = (others.into_iter())
+            .map(|other| (other, asking.others.remove(&other).unwrap_or_else(|| (Holder::new(other.1), 0))))
+            .collect();
+        let answers = join_all(asking.others.values().map(|(holder, _)| holder.ask(&wanted))).await;
+        let (mut fetched, mut holders) = (Keys::new(), Vec::new());
+        for (((id, _), (_, lacked)), answer) in asking.others.iter_mut().zip(answers) {
+            let Some((keys, held)) = answer else { continue };
+            fetched.extend(keys);
+            *lacked = if held.contains(&newest) { 0 } else { lacked.saturating_add(1) };
+            holders.extend((*lacked == 0).then_some(*id));
+        }
+        if let Err(error) = self.keyring.update(fetched, retired).await {
+            tracing::warn!("{error:#}");
+        }
+        let Some(term) = term else { return };
+        let lacking = asking.others.iter().filter(|(_, (_, lacked))| *lacked >= LACKING_ROUNDS);
+        term.context.reports().own.others_lack_key = lacking.map(|((_, address), _)| *address).collect();
+        if self.keyring.get(newest).is_none()
+            && asking.handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY)
+            && self.members.hand_over_to(&holders).await
+        {
+            tracing::info!("another metadata server leads, because it has the authority's key");
+            asking.handed_over = Some(Instant::now());
+        }
+    }
+}

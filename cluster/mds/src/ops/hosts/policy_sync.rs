@@ -1,0 +1,134 @@
+//! Takes the report of a process, and answers with the policy and whether its key is due.
+
+use super::reports::{Report, Shown};
+use super::{Hosts, log, policy};
+use crate::ops::context::{Context, unix_ms};
+use crate::state::hosts::{HostCommand, Issued, Register, Signing};
+use crate::state::refusal::Refusal;
+use spline_rpc::caller::Who;
+use spline_trust::{Host, Policy, Role};
+use std::time::Instant;
+
+/// Most that one report raises the revision: 500 years of the clock from which it starts. So a wrong one does not use all revisions up.
+const SKIP_MAX: u64 = 1 << 44;
+
+/// What a process should do.
+#[derive(Debug, Default)]
+pub struct Orders {
+    /// Apply this.
+    pub policy: Option<Policy>,
+    /// Renew the host's key.
+    pub renew: bool,
+    /// Call again with the own policy.
+    pub send_policy: bool,
+}
+
+/// What a reported certificate means to the register.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// Nothing new.
+    Known,
+    /// It is in use from now on.
+    New(Box<HostCommand>),
+    /// Somebody else has the authority's key.
+    NeverIssued,
+}
+
+/// `proven` is the certificate of the connection, which may be older than the one that the process has by now.
+pub(super) fn standing(register: &Register, shown: &Shown, proven: Option<&Host>, now_ms: u64) -> Standing {
+    let row = register.hosts.get(&shown.host);
+    let used = |issued, roles| Standing::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)));
+    if let Some(row) = row {
+        if shown.generation < row.lowest || Some(shown.generation) <= row.generation() {
+            return Standing::Known;
+        }
+        if let Some(offered) = row.offered.as_ref().filter(|offered| offered.generation == shown.generation) {
+            return used(offered.clone(), row.roles.clone());
+        }
+    }
+    let Some(proven) = proven.filter(|host| host.name == shown.host && host.generation == shown.generation)
+    else {
+        return Standing::Known;
+    };
+    // An offer that a later one has overtaken, or a certificate from after the backup.
+    if register.restored.is_none() && row.is_none_or(|row| row.issued < shown.generation) {
+        return Standing::NeverIssued;
+    }
+    let signing = Signing { key: None, issuer: shown.issuer, at_ms: now_ms };
+    used(Issued { generation: shown.generation, signing }, proven.roles.clone())
+}
+
+impl Hosts {
+    /// Takes a report. `kept` is the policy of its sender, if that was asked for.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn follow(
+        &self,
+        context: &Context,
+        who: &Who,
+        mut report: Report,
+        kept: Option<Policy>,
+    ) -> Result<Orders, Refusal> {
+        context.is_newest()?;
+        let revision = report.revision;
+        let is_witness = who.address.is_none()
+            || who.host.as_ref().is_some_and(|host| host.roles.contains(&Role::Chunkserver));
+        if is_witness && context.ledger.peek(|state| state.register().wants_policy(revision)) {
+            let Some(kept) = kept else { return Ok(Orders { send_policy: true, ..Orders::default() }) };
+            if let Some(later) = context.ledger.peek(|state| policy::later(state, &kept)) {
+                log(context, HostCommand::Merge(later)).await?;
+            }
+        }
+        self.overtake(context, revision).await?;
+        report.shown.take_if(|shown| context.ledger.peek(|state| !state.register().trusts(shown.issuer)));
+        // A certified host speaks for itself only.
+        let certified = who.host.as_ref().filter(|_| who.address.is_some());
+        let mut renew = false;
+        if certified.is_none_or(|host| report.shown.as_ref().is_some_and(|shown| shown.host == host.name)) {
+            if let Some(shown) = report.shown.as_ref().filter(|_| who.is_known()) {
+                renew = self.judge(context, who, shown).await?;
+            }
+            context.reports().note(report, Instant::now());
+        }
+        let policy = context.ledger.peek(|state| {
+            // Until the census ends, the backup's policy may let in whom the caller's keeps out.
+            let is_early = state.is_recovering() && !is_witness && state.register().wants_policy(revision);
+            (state.register().revision > revision && !is_early).then(|| policy::of(state))
+        });
+        Ok(Orders { policy, renew, send_policy: false })
+    }
+
+    /// Processes take only higher revisions. A restore with a wrong clock may have left this one too low.
+    async fn overtake(&self, context: &Context, revision: u64) -> Result<(), Refusal> {
+        let own = context.ledger.peek(|state| {
+            let is_restored = state.is_recovering() || (state.history() > 0 && self.terms.age.is_confirmed());
+            Some(state.register().revision).filter(|own| is_restored && (1..revision).contains(own))
+        });
+        match own.filter(|own| *own < u64::MAX / 2) {
+            Some(own) => log(context, HostCommand::Skip(revision.min(own + SKIP_MAX))).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Notes the use of a certificate, and returns whether it is to be renewed.
+    async fn judge(&self, context: &Context, who: &Who, shown: &Shown) -> Result<bool, Refusal> {
+        match context.ledger.peek(|state| standing(state.register(), shown, who.host.as_ref(), unix_ms())) {
+            Standing::Known => {}
+            Standing::New(command) => log(context, *command).await?,
+            Standing::NeverIssued => {
+                let from = who.address.unwrap_or(self.address.ip());
+                context.reports().note_suspect((shown.host.clone(), shown.generation, from), Instant::now());
+            }
+        }
+        let is_due = context.ledger.peek(|state| {
+            let row = state
+                .register()
+                .hosts
+                .get(&shown.host)
+                .filter(|row| row.generation() == Some(shown.generation));
+            !state.is_recovering() && row.is_some_and(|row| state.register().is_due(row, unix_ms()))
+        });
+        Ok(is_due && self.renewer(context).is_ok())
+    }
+}

@@ -1,0 +1,132 @@
+//! The role `worker`. Before level 4 the role `gateway` includes it. When the level is raised, the hosts that run a worker get it.
+
+use super::admin::name_all;
+use super::plan::View;
+use super::{Hosts, log, named};
+use crate::ops::context::Context;
+use crate::ops::tasks::worker_registry::Worker;
+use crate::state::MetaState;
+use crate::state::hosts::{HostCommand, HostRow, Roles};
+use crate::state::refusal::Refusal;
+use spline_trust::{HostName, Role};
+use spline_types::Level;
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+/// Whether the register may name the role. Older metadata servers could not read it.
+pub(super) fn is_storable(state: &MetaState) -> bool {
+    state.format_level() >= Level::WORKERS
+}
+
+/// Refuses roles that the register may not name yet.
+pub(super) fn check_roles(state: &MetaState, roles: &Roles) -> Result<(), Refusal> {
+    match roles.contains(&Role::Worker) && !is_storable(state) {
+        false => Ok(()),
+        true => Err(Refusal::precondition(format!(
+            "the role worker needs a newer level of the cluster, and until then the role gateway includes it: leave it out, or run \
+             `spline cluster upgrade` first: level={} needed={}",
+            state.level(),
+            Level::WORKERS
+        ))),
+    }
+}
+
+/// Refuses to raise the level while that would stop a worker.
+///
+/// # Errors
+/// `Precondition`, which names the workers that are too old.
+pub fn require_newest(context: &Context) -> Result<(), Refusal> {
+    if context.ledger.peek(MetaState::level) >= Level::newest() {
+        return Ok(());
+    }
+    let old = too_old(&Vec::from_iter(context.crew().living(Instant::now()).map(|(_, worker)| worker)));
+    match old.is_empty() {
+        true => Ok(()),
+        false => Err(Refusal::precondition(format!(
+            "workers do not know the next level, and would get no more tasks: install the new build there and restart them, or stop \
+             them; --force ignores them: level={} workers={}",
+            Level::newest(),
+            named(&old)
+        ))),
+    }
+}
+
+/// A worker that was killed counts as living for some seconds, also if a newer one has its address.
+pub(super) fn too_old(living: &[&Worker]) -> Vec<String> {
+    let (new, old): (Vec<&Worker>, Vec<&Worker>) =
+        living.iter().copied().partition(|worker| worker.newest_level >= Level::newest());
+    let left = old.into_iter().filter(|old| new.iter().all(|new| new.address != old.address));
+    left.map(|worker| worker.address.to_string()).collect()
+}
+
+/// Whether the role `gateway` still includes `worker`, although the level says otherwise.
+fn is_due(state: &MetaState) -> bool {
+    let register = state.register();
+    state.level() >= Level::WORKERS && register.exists() && !register.has_worker_role
+}
+
+/// Whether a host needs a running worker to get the role. A metadata server's host does not: it may do everything while it leads.
+fn needs_proof(row: &HostRow) -> bool {
+    row.roles.contains(&Role::Gateway)
+        && !row.roles.contains(&Role::Mds)
+        && !row.roles.contains(&Role::Worker)
+}
+
+/// Whether a host has not joined yet, and has a token with the role `gateway`.
+fn is_invited_as_gateway(row: &HostRow) -> bool {
+    row.current.is_none() && row.invitation.as_ref().is_some_and(|token| token.roles.contains(&Role::Gateway))
+}
+
+impl View<'_> {
+    /// The command that makes `worker` a role of its own, once that is due and every running worker was heard.
+    pub(super) fn worker_role(&self) -> Option<HostCommand> {
+        let register = self.state.register();
+        let joined = || register.joined();
+        let invited = || register.hosts.iter().filter(|(_, row)| is_invited_as_gateway(row));
+        let is_known = || {
+            self.is_settled() || (!joined().any(|(_, row)| needs_proof(row)) && invited().next().is_none())
+        };
+        if !is_due(self.state) || !is_known() {
+            return None;
+        }
+
+        let reports =
+            self.reports.all().map(|(report, _)| report).filter(|report| report.process.is_worker());
+        let seen: BTreeSet<_> = reports.filter_map(|report| Some(&report.shown.as_ref()?.host)).collect();
+        let workers = joined().filter(|(name, row)| {
+            row.roles.contains(&Role::Gateway) && (!needs_proof(row) || seen.contains(name))
+        });
+        let outsiders = name_all(register, &self.outsiders()).unwrap_or_default();
+        let coming = invited().filter(|(name, _)| outsiders.get(*name).is_some_and(|host| host.has_worker));
+        Some(HostCommand::WorkerRole(workers.chain(coming).map(|(name, _)| name.clone()).collect()))
+    }
+
+    /// The hosts on which a worker runs although they lack the role.
+    pub fn workers_without_role(&self) -> Vec<&HostName> {
+        let register = self.state.register();
+        let lacks = |row: &HostRow| {
+            let is_included = !register.has_worker_role && row.roles.contains(&Role::Gateway);
+            row.current.is_some() && !is_included && !row.roles.contains(&Role::Worker)
+        };
+        let hosts = self.reports.by_host(self.now).into_iter();
+        hosts
+            .filter(|(_, reports)| reports.iter().any(|report| report.process.is_worker()))
+            .filter_map(|(name, _)| register.hosts.get(name).is_some_and(lacks).then_some(name))
+            .collect()
+    }
+}
+
+impl Hosts {
+    /// Makes `worker` a role of its own now, after the level was raised. If this fails, the leader's duties do it.
+    pub async fn introduce_worker_role(&self, context: &Context) {
+        if context.view(|view| is_due(view.state) && view.worker_role().is_none()) {
+            context.settle().await;
+        }
+        if let Some(command) = context.view(|view| view.worker_role())
+            && let Err(refusal) = log(context, command).await
+        {
+            tracing::warn!(%refusal, "hosts have not got the role worker yet, the leader tries again");
+        }
+        self.apply_policy();
+    }
+}

@@ -1,0 +1,140 @@
+//! Terms: the times in which this server leads. Leases, reports and transfers belong to one term. The next one begins with none, and gives
+//! every session a full lease.
+//!
+//! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never know: how a leader is elected.
+
+use crate::config::{Config, Settings};
+use crate::metrics::Metrics;
+use crate::ops::chunkservers::Cluster;
+use crate::ops::context::{Age, Context};
+use crate::ops::session::Sessions;
+use crate::ops::snapshot::Snapshots;
+use crate::ops::tasks::Tasks;
+use crate::ops::volume::Volumes;
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::refusal::Refusal;
+use crate::storage::log::Ledger;
+use spline_types::Level;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A term also ends if the server could not serve for this long, because it was suspended or had no majority. Gateways and chunkservers
+/// were silent meanwhile, through no fault of theirs.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The operations of one term, with their soft state.
+pub struct Term {
+    /// What they share.
+    pub context: Arc<Context>,
+    /// Operations on volumes.
+    pub volumes: Volumes,
+    /// Operations on sessions.
+    pub sessions: Sessions,
+    /// Operations on snapshots and clones.
+    pub snapshots: Snapshots,
+    /// Operations on tasks, backups and schedules.
+    pub tasks: Tasks,
+    /// Operations on chunkservers.
+    pub cluster: Cluster,
+}
+
+impl Term {
+    fn new(context: Arc<Context>) -> Self {
+        let snapshots = Snapshots::new(Arc::clone(&context));
+        Self {
+            volumes: Volumes::new(Arc::clone(&context)),
+            sessions: Sessions::new(Arc::clone(&context)),
+            tasks: Tasks::new(Arc::clone(&context), snapshots.clone()),
+            snapshots,
+            cluster: Cluster::new(Arc::clone(&context)),
+            context,
+        }
+    }
+}
+
+struct Running {
+    term: Arc<Term>,
+    number: u64,
+    /// The stored settings with which it began. Other ones begin another term.
+    settings: Settings,
+    checked: Instant,
+}
+
+/// Begins and ends the terms of this server.
+pub struct Terms {
+    /// Replicated state.
+    pub ledger: Ledger,
+    /// This server's configuration, without the cluster's settings.
+    pub config: Config,
+    /// The metrics.
+    pub metrics: Metrics,
+    /// Whether the data is the newest.
+    pub age: Arc<Age>,
+    running: Mutex<Option<Running>>,
+}
+
+impl Terms {
+    /// Starts without a term.
+    pub fn new(ledger: Ledger, config: Config, metrics: Metrics) -> Self {
+        Self { ledger, config, metrics, age: Arc::default(), running: Mutex::default() }
+    }
+
+    /// The present term. Must be called several times a second, or the term ends.
+    ///
+    /// # Errors
+    /// `Unavailable` if this server does not lead.
+    pub async fn current(&self) -> Result<Arc<Term>, Refusal> {
+        let number = self.ledger.term().await.inspect_err(|_| {
+            self.running().take_if(|running| running.checked.elapsed() >= PAUSE_MAX);
+        })?;
+        self.reach_oldest_level().await?;
+        self.ledger.peek(|state| {
+            let mut slot = self.running();
+            if let Some(running) = slot.as_mut()
+                && running.number >= number
+                && running.settings == *state.settings()
+                && running.checked.elapsed() < PAUSE_MAX
+            {
+                running.checked = Instant::now();
+                return Ok(Arc::clone(&running.term));
+            }
+            let config = self.config.in_effect(state).map_err(Refusal::internal)?;
+            let context =
+                Context::new(self.ledger.within(number), config, self.metrics.clone(), Arc::clone(&self.age));
+            let term = Arc::new(Term::new(Arc::new(context)));
+            *slot = Some(Running {
+                term: Arc::clone(&term),
+                number,
+                settings: state.settings().clone(),
+                checked: Instant::now(),
+            });
+            tracing::info!(term = number, "this metadata server leads, and gives every session a full lease");
+            Ok(term)
+        })
+    }
+
+    /// The last term, which may be over. For notes that decide nothing.
+    pub fn last(&self) -> Option<Arc<Term>> {
+        self.running().as_ref().map(|running| Arc::clone(&running.term))
+    }
+
+    fn running(&self) -> MutexGuard<'_, Option<Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Raises the cluster's level to the oldest whose formats this build writes.
+    async fn reach_oldest_level(&self) -> Result<(), Refusal> {
+        let (level, oldest) = (self.ledger.peek(MetaState::level), Level::oldest());
+        if level < oldest {
+            tracing::info!(%level, now = %oldest, "raising the cluster's level: this build does not write the formats of the old one");
+            if let Err(refusal) =
+                self.ledger.propose(Command::RaiseLevel { level: oldest, force: false }).await
+            {
+                tracing::warn!(%refusal, "their guests wait until that is done");
+                self.ledger.propose(Command::RaiseLevel { level: oldest, force: true }).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,314 @@
+//! Recovery after a restore: asks chunkservers and gateways what has happened since the backup was made.
+//!
+//! Until the first [`inventory`] ends, nothing is opened, created or ordered. Open volumes go on, and their gateways tell their segments. A
+//! gateway that does not, because it is old or cut off, may fill more chunks afterwards. So its volumes are counted once more when they
+//! are next opened. The log says whether a census is due; the answers are soft state. [`catalogue`] prepares for the loss of all backups.
+//!
+//! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must never know: generated types.
+
+pub mod catalogue;
+pub mod inventory;
+pub(crate) mod sessions;
+
+use crate::ops::chunkservers::orders::Place;
+use crate::ops::context::{Context, unix_ms};
+use crate::ops::health::{Condition, Writes};
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::recovery::{Claim, Step};
+use crate::state::refusal::Refusal;
+use inventory::{Census, Holdings, Loss, Missing};
+use spline_types::{CopysetId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Gateways get one lease to claim their volumes, but time for two renewals, and not so long that operators despair.
+const GRACE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+/// How long an open waits for the census of its volume. Gateways give a call 3 s, and chunkservers ask for work each second.
+const RECOUNT_PATIENCE: Duration = Duration::from_secs(2);
+/// An open relies on a census that began at most so long ago, because the volume's gateway may have written since. Enough for the
+/// census of a large cluster and the next attempt to open.
+const RECOUNT_LIFE: Duration = Duration::from_secs(10);
+/// Most ids that a warning names.
+const NAMED_MAX: usize = 8;
+
+/// What a chunkserver should tell next. The default is nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Question {
+    /// The number of the census.
+    pub census: u64,
+    /// Copysets whose inventories are wanted.
+    pub copysets: Vec<CopysetId>,
+    /// The volumes that are counted; empty: all.
+    pub volumes: Vec<VolumeId>,
+    /// Addresses that are certain.
+    pub book: Vec<Place>,
+}
+
+/// The census under way.
+#[derive(Default)]
+struct Round {
+    /// Tells answers to this census from older ones. 0: there is none.
+    number: u64,
+    census: Census,
+    /// The volumes that are counted again.
+    only: Vec<VolumeId>,
+    /// Those that wait for the next round.
+    next: BTreeSet<VolumeId>,
+    begun: Option<Instant>,
+    /// Volumes of earlier rounds, and when these began.
+    counted: BTreeMap<VolumeId, Instant>,
+}
+
+impl Round {
+    fn end(&mut self) {
+        let Self { only, next, begun, mut counted, .. } = std::mem::take(self);
+        counted.retain(|_, begun| begun.elapsed() < RECOUNT_LIFE);
+        counted.extend(only.into_iter().filter_map(|volume| Some((volume, begun?))));
+        (self.next, self.counted) = (next, counted);
+    }
+}
+
+/// The soft state of a recovery.
+pub struct Recovery {
+    since: Instant,
+    round: Mutex<Round>,
+    concluding: tokio::sync::Mutex<()>,
+    concluded: Notify,
+    catalogue: catalogue::Cache,
+}
+
+impl Default for Recovery {
+    fn default() -> Self {
+        let (round, concluding, concluded, catalogue) = Default::default();
+        Self { since: Instant::now(), round, concluding, concluded, catalogue }
+    }
+}
+
+impl Recovery {
+    /// Locks the round, and begins one if it is due.
+    fn round(&self, state: &MetaState) -> MutexGuard<'_, Round> {
+        let mut round = self.round.lock().unwrap_or_else(PoisonError::into_inner);
+        if round.number == 0 && (state.is_recovering() || !round.next.is_empty()) {
+            round.number = rand::random::<u64>().max(1);
+            round.begun = Some(Instant::now());
+            round.only = std::mem::take(&mut round.next).into_iter().collect();
+        }
+        round
+    }
+
+    /// Whether a volume was counted so recently that it may be opened.
+    pub fn has_counted(&self, state: &MetaState, volume: VolumeId, now: Instant) -> bool {
+        self.round(state)
+            .counted
+            .get(&volume)
+            .is_some_and(|begun| now.saturating_duration_since(*begun) < RECOUNT_LIFE)
+    }
+
+    /// Reads the census while the rows may be out of date; `None` afterwards.
+    pub fn meanwhile<T>(&self, state: &MetaState, look: impl FnOnce(&Census) -> T) -> Option<T> {
+        state.is_recovering().then(|| look(&self.round(state).census))
+    }
+
+    /// Adds the recovery to the condition of the cluster.
+    pub fn amend(&self, state: &MetaState, mut condition: Condition) -> Condition {
+        if state.is_recovering() {
+            condition.writes = condition.writes.max(Writes::Unknown);
+            condition.warnings.retain(|warning| !matches!(warning.kind, "no_copysets" | "unknown_replicas"));
+        }
+        if let Some(text) = self.warning(state) {
+            condition.warn(Writes::GoOn, "recovering", text);
+            condition.warnings.rotate_right(1);
+        }
+        condition
+    }
+
+    /// What the recovery waits for.
+    fn warning(&self, state: &MetaState) -> Option<String> {
+        let round = self.round(state);
+        let Missing { copysets, servers } = (round.number != 0).then(|| round.census.missing(state))?;
+        let effect = match round.only.len() + round.next.len() {
+            0 => "open volumes go on, everything else waits".to_owned(),
+            count => format!("the first opening of {count} of the volumes waits"),
+        };
+        let awaited = match (copysets.is_empty(), servers.is_empty()) {
+            (true, true) => {
+                return Some(format!("the metadata was restored; {effect} some seconds for the gateways"));
+            }
+            (true, false) => format!("chunkservers {}", named(&servers)),
+            (false, _) => format!("the leaders of copysets {}", named(&copysets)),
+        };
+        Some(format!(
+            "the metadata was restored; {effect} for {awaited}: start all chunkservers, with this build, because older ones do not \
+             answer; if their disks are lost, run spline mds accept-loss"
+        ))
+    }
+}
+
+fn named(ids: &[impl Display]) -> String {
+    let some: Vec<_> = ids.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    match ids.len() - some.len() {
+        0 => some.join(", "),
+        more => format!("{} and {more} more", some.join(", ")),
+    }
+}
+
+/// Takes the answer of a chunkserver to census `number`, and returns the next question.
+///
+/// # Errors
+/// `Unavailable`.
+pub async fn attend(context: &Arc<Context>, number: u64, holdings: Holdings) -> Result<Question, Refusal> {
+    context.is_newest()?;
+    let census = context.ledger.peek(|state| context.recovery.round(state).number);
+    if census == 0 || census != number {
+        return Ok(Question { census, ..Question::default() });
+    }
+    for step in context.ledger.peek(|state| holdings.steps(state, unix_ms())) {
+        log(context, step).await?;
+    }
+    Ok(context.ledger.peek(|state| {
+        let mut round = context.recovery.round(state);
+        if round.number != census {
+            return Question { census: round.number, ..Question::default() };
+        }
+        let copysets = round.census.add(holdings);
+        if grace_left(context, state).is_zero() && round.census.missing(state).is_empty() {
+            // A task of its own, because a large cluster takes longer than a call.
+            tokio::spawn(conclude_complete(Arc::clone(context), census));
+        }
+        let book = round.census.heard().values().filter(|_| state.is_recovering()).cloned().collect();
+        Question { census, copysets, volumes: round.only.clone(), book }
+    }))
+}
+
+/// Records sessions that were opened before the restore.
+///
+/// # Errors
+/// `Unavailable`, also for a testimony that names a copyset which the census has not found yet.
+pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
+    context.is_newest()?;
+    if claims.is_empty() || context.ledger.peek(|state| state.restored().is_none()) {
+        return Ok(());
+    }
+    let mut told = claims.iter().flat_map(|claim| &claim.testimony);
+    let is_early = context.ledger.peek(|state| told.any(|told| state.is_early(told)));
+    log(context, Step::Claims(claims)).await?;
+    match is_early {
+        false => Ok(()),
+        true => {
+            Err(Refusal::unavailable("the volume has copysets that the restored metadata does not know yet"))
+        }
+    }
+}
+
+/// Has a volume counted again, and waits for that.
+///
+/// # Errors
+/// `Unavailable` if it takes long. The census goes on.
+pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
+    let recovery = &context.recovery;
+    let concluded = recovery.concluded.notified();
+    context.ledger.peek(|state| {
+        let mut round = recovery.round(state);
+        if !round.only.contains(&volume) {
+            round.next.insert(volume);
+        }
+    });
+    let late = tokio::time::timeout(RECOUNT_PATIENCE, concluded).await.err();
+    let why = late.and_then(|_| context.ledger.peek(|state| recovery.warning(state)));
+    why.map_or(Ok(()), |why| Err(Refusal::unavailable(why)))
+}
+
+/// Tells what it costs to end the census without those who have not answered, and does so if `is_confirmed`.
+///
+/// # Errors
+/// `Precondition` if nobody is missing, or has had the time to answer.
+pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<Loss, Refusal> {
+    context.is_newest()?;
+    let (number, loss) = context.ledger.peek(|state| {
+        let (round, left) = (context.recovery.round(state), grace_left(context, state));
+        // A complete census ends with the next call of a chunkserver, unless there is none.
+        if round.number == 0 || (round.census.missing(state).is_empty() && !round.census.heard().is_empty()) {
+            return Err(Refusal::precondition(
+                "there is no loss to accept: no restore waits for chunkservers",
+            ));
+        }
+        if !left.is_zero() {
+            let seconds = left.as_secs() + 1;
+            return Err(Refusal::precondition(format!(
+                "chunkservers and gateways may still answer, try again in {seconds} s"
+            )));
+        }
+        Ok((round.number, round.census.loss(state, &round.only)))
+    })?;
+    if is_confirmed {
+        tracing::warn!(missing = ?loss.missing, hurt = loss.hurt.len(), at_risk = loss.at_risk.len(), "an operator accepts a loss");
+        let (context, given_up) = (Arc::clone(context), Step::GiveUp(loss.missing.copysets.clone()));
+        let concluding = tokio::spawn(async move {
+            let _alone = context.recovery.concluding.lock().await;
+            conclude(&context, number, Some(given_up)).await
+        });
+        concluding
+            .await
+            .map_err(|error| Refusal::internal(format!("the census has failed: error={error}")))??;
+    }
+    Ok(loss)
+}
+
+fn grace_left(context: &Context, state: &MetaState) -> Duration {
+    let grace =
+        if state.is_recovering() { context.config.lease.clamp(GRACE.0, GRACE.1) } else { Duration::ZERO };
+    grace.saturating_sub(context.recovery.since.elapsed())
+}
+
+async fn conclude_complete(context: Arc<Context>, number: u64) {
+    let Ok(_alone) = context.recovery.concluding.try_lock() else { return };
+    if let Err(refusal) = conclude(&context, number, None).await {
+        tracing::warn!(%refusal, "could not record what the chunkservers hold, will try again");
+    }
+}
+
+/// Logs the result of census `number`, unless that has been done.
+async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Result<(), Refusal> {
+    let steps = context.ledger.peek(|state| {
+        let round = context.recovery.round(state);
+        (round.number == number).then(|| round.census.conclude(state, context.config.replicas))
+    });
+    let Some(steps) = steps else { return Ok(()) };
+    for step in given_up.into_iter().chain(steps) {
+        log(context, step).await?;
+    }
+    context.ledger.peek(|state| {
+        let mut round = context.recovery.round(state);
+        match round.only.len() {
+            0 => tracing::info!(
+                volumes = state.volume_count(),
+                copysets = state.copyset_count(),
+                "the restored metadata is up to date"
+            ),
+            volumes => {
+                tracing::info!(volumes, "chunks are counted before the first opening after the restore")
+            }
+        }
+        for volume in state.owners().filter(|volume| round.only.is_empty() && volume.has_lost_layer()) {
+            tracing::warn!(
+                volume = %volume.name,
+                "nobody knows what this clone was made from, so only its own blocks can be read; restore the newest catalogue.NUMBER of a \
+                 chunkserver to get the rest back"
+            );
+        }
+        round.end();
+    });
+    context.recovery.concluded.notify_waiters();
+    Ok(())
+}
+
+async fn log(context: &Context, step: Step) -> Result<(), Refusal> {
+    context.ledger.propose(Command::Recover { step, now_ms: unix_ms() }).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests;

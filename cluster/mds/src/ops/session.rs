@@ -1,0 +1,368 @@
+//! Operations on sessions for gateways: open, renew, close, and allocate segments on the first write.
+//!
+//! Called by [`crate::service`]. `one_writer`: a session is opened by a compare-and-swap of the volume's epoch, so two gateways that open
+//! at the same time get different epochs. The lease only decides which gateway may try. Renewals are not logged. Must never know: generated
+//! types.
+
+pub mod lease;
+mod takeover;
+pub mod waiters;
+
+use crate::ops::context::{Context, unix_ms};
+use crate::ops::recovery::{self, sessions as restored};
+use crate::ops::volume::{VolumeInfo, no_such_volume};
+use crate::scheduler::allocation::Allocator;
+use crate::state::MetaState;
+use crate::state::command::{Answer, Command};
+use crate::state::record::{Gateway, Segment, Volume};
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::state::snapshots::Located;
+use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often an open is repeated if other opens came first, before the caller must try again.
+const OPEN_ROUNDS: usize = 4;
+/// Longest gateway id, bytes.
+pub const GATEWAY_BYTES_MAX: usize = 255;
+/// Longest place of a gateway, bytes. Gateways send 32.
+pub const PLACE_BYTES_MAX: usize = 64;
+
+/// The operations on sessions.
+#[derive(Clone)]
+pub struct Sessions {
+    context: Arc<Context>,
+    allocator: Arc<Allocator>,
+}
+
+/// An opened session.
+#[derive(Clone, Debug)]
+pub struct Opened {
+    /// The volume when it was opened.
+    pub info: VolumeInfo,
+    /// The layers below a clone, the nearest first.
+    pub layers: Vec<Located>,
+    /// The epoch that the gateway must send with every command.
+    pub epoch: Epoch,
+    /// The gateway must renew the session within this time.
+    pub lease: Duration,
+    /// Since this epoch, no other gateway had a session.
+    pub run_since: Epoch,
+    /// The previous session was closed, or there was none: no other gateway can still write.
+    pub given_back: bool,
+    /// All allocated segments.
+    pub segments: Vec<(SegmentIndex, Segment)>,
+}
+
+/// The result of a renewal for one session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Renewed {
+    /// The session is valid. Contains the current size in bytes, name and limits of the volume.
+    Alive(u64, VolumeName, VolumeLimits),
+    /// A newer session exists, the session was closed, or the volume was deleted.
+    Lost,
+    /// The metadata was restored, and does not know the volume yet.
+    Unknown,
+}
+
+impl Sessions {
+    /// Uses the shared context.
+    pub fn new(context: Arc<Context>) -> Self {
+        Self { context, allocator: Arc::default() }
+    }
+
+    /// Opens a session with the next epoch and a full lease. With `resumes`, the caller may send the unanswered requests of that session
+    /// again. With `known`, the volume must have that id. With `newest`, that session must still be the newest: so a call that is delayed
+    /// until another session was opened has no effect.
+    ///
+    /// # Errors
+    /// `Precondition` while another gateway's lease is valid or one waits, unless `force`; `Fenced` if another gateway had a session since
+    /// the resumed one, or if `newest` is not the newest; `Replaced` if the name belongs to another volume than `known`; `NotFound`;
+    /// `Invalid` for a bad gateway id.
+    pub async fn open(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        force: bool,
+        resumes: Option<Epoch>,
+        known: Option<VolumeId>,
+        newest: Option<Epoch>,
+    ) -> Result<Opened, Refusal> {
+        self.begin(name, gateway, known, resumes.is_some(), |state, volume| {
+            may_resume(volume, on_record(state, volume, resumes))?;
+            follows(volume, on_record(state, volume, newest))?;
+            self.may_open(volume, gateway, force)?;
+            match force || resumes.is_some() || volume.was_last_with(gateway) {
+                true => Ok(()),
+                false => self.require_no_other_waiter(volume, gateway),
+            }
+        })
+        .await
+    }
+
+    /// The row of a volume that `check` has accepted. After a restore, its segments are counted first.
+    async fn checked(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        known: Option<VolumeId>,
+        check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
+    ) -> Result<Volume, Refusal> {
+        check_gateway(gateway)?;
+        self.context.may_decide().await?;
+        self.context.ledger.peek(|state| restored::may_open(state, name, known))?;
+        for _ in 0..OPEN_ROUNDS {
+            let read = self.context.ledger.read(|state| {
+                let volume = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
+                is_known(volume, known)?;
+                check(state, volume)?;
+                let is_counted = !restored::is_unheard(state, volume)
+                    || self.context.recovery.has_counted(state, volume.id, Instant::now());
+                Ok::<_, Refusal>((volume.clone(), is_counted))
+            });
+            match read.await?? {
+                (volume, true) => return Ok(volume),
+                (volume, false) => recovery::recount(&self.context, volume.id).await?,
+            }
+        }
+        Err(Refusal::unavailable(format!("the volume's chunks are being counted, try again: name={name}")))
+    }
+
+    /// Logs the next session of a volume that `check` accepts. With `resumes` it continues the run, whichever gateway opens it.
+    async fn begin(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        known: Option<VolumeId>,
+        resumes: bool,
+        check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
+    ) -> Result<Opened, Refusal> {
+        for _ in 0..OPEN_ROUNDS {
+            let volume = self.checked(name, gateway, known, &check).await?;
+            let is_old = self.context.ledger.peek(|state| state.predates_restore(&volume));
+            let command = Command::OpenSession {
+                volume: volume.id,
+                epoch: volume.epoch,
+                gateway: gateway.clone(),
+                resumes,
+                now_ms: unix_ms(),
+            };
+            match self.context.ledger.propose(command).await {
+                // The previous session may have been closed since the check, because closing does not change the epoch. Then `given_back`
+                // is false without need, which does no harm.
+                Ok(Answer::Epoch(epoch)) => {
+                    let given_back = volume.session.is_none() && !volume.lineage.taken && !is_old;
+                    return self.opened(volume.id, epoch, given_back).await;
+                }
+                Ok(answer) => return Err(unexpected(&answer)),
+                Err(refusal) if refusal.kind == RefusalKind::Conflict => {}
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Err(Refusal::unavailable(format!("other gateways are opening the volume, try again: name={name}")))
+    }
+
+    /// Refuses while another gateway's lease is valid.
+    fn may_open(&self, volume: &Volume, gateway: &Gateway, force: bool) -> Result<(), Refusal> {
+        let Some(session) = volume.session.as_ref().filter(|session| !session.gateway.is(gateway)) else {
+            return Ok(());
+        };
+        let left = self.context.leases().left(volume.id, volume.epoch, Instant::now());
+        if left.is_zero() || force {
+            return Ok(());
+        }
+        let twin = match session.gateway.id == gateway.id {
+            true => {
+                " with the same id (of another host, which then needs an id of its own, or of this host before it was rebooted)"
+            }
+            false => "",
+        };
+        Err(Refusal::precondition(format!(
+            "volume is open on another gateway{twin}, close it there, wait for its lease, or use --force: name={} gateway={} \
+             lease_left_ms={}",
+            volume.name,
+            session.gateway.id,
+            left.as_millis()
+        )))
+    }
+
+    async fn opened(&self, id: VolumeId, epoch: Epoch, given_back: bool) -> Result<Opened, Refusal> {
+        self.context.leases().grant(id, epoch, Instant::now());
+        // Read after the open: segments that are allocated later need this epoch, so the list is complete.
+        let opened = self.describe(id, epoch, None).await?;
+        let volume = &opened.info.volume;
+        tracing::info!(volume = %volume.name, %epoch, gateway = volume.session.as_ref().map(|s| s.gateway.id.as_str()), "session opened");
+        Ok(Opened { given_back, ..opened })
+    }
+
+    /// A volume as it is now. Segments and layers are left out if it has as many segments as the caller knows.
+    async fn describe(
+        &self,
+        id: VolumeId,
+        epoch: Epoch,
+        segments_known: Option<u32>,
+    ) -> Result<Opened, Refusal> {
+        let lease = self.context.config.lease;
+        let read = self.context.ledger.read(|state| {
+            let volume = state.volume(id)?;
+            let info = VolumeInfo { lease_left: lease, ..VolumeInfo::of(state, volume) };
+            let (mut layers, mut segments) = (Vec::new(), Vec::new());
+            if segments_known != Some(info.segments) {
+                layers.extend(state.layers(volume).map(|layer| state.locate(layer)));
+                segments.extend(state.segments(id).map(|(index, of)| (index, of.clone())));
+            }
+            // Another run may have begun since `epoch`. The gateway learns of that with its next call.
+            let run_since = volume.run_since().min(epoch);
+            Some(Opened { info, layers, epoch, lease, run_since, given_back: false, segments })
+        });
+        read.await?.ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
+    }
+
+    /// Renews the leases of a gateway's sessions.
+    ///
+    /// # Errors
+    /// `Unavailable`. A lost session is a result, not an error.
+    pub async fn renew(
+        &self,
+        gateway: &Gateway,
+        sessions: &[(VolumeId, Epoch)],
+    ) -> Result<Vec<Renewed>, Refusal> {
+        let claims = self.context.ledger.peek(|state| restored::claims(state, gateway, sessions));
+        recovery::claim(&self.context, claims).await?;
+        let judged = self.context.ledger.read(|state| {
+            let judge = |(id, epoch): &(VolumeId, Epoch)| match state.volume(*id) {
+                Some(volume)
+                    if volume.epoch == *epoch
+                        && volume.session.as_ref().is_some_and(|session| session.gateway.is(gateway)) =>
+                {
+                    Renewed::Alive(volume.size, volume.name.clone(), volume.limits)
+                }
+                Some(volume) if state.may_claim(volume, *epoch) => Renewed::Unknown,
+                None if state.is_recovering() => Renewed::Unknown,
+                _ => Renewed::Lost,
+            };
+            sessions.iter().map(judge).collect::<Vec<_>>()
+        });
+        let judged = judged.await?;
+        let now = Instant::now();
+        for ((id, epoch), renewed) in sessions.iter().zip(&judged) {
+            if matches!(renewed, Renewed::Alive(..)) {
+                self.context.leases().grant(*id, *epoch, now);
+            }
+        }
+        if judged.contains(&Renewed::Lost) {
+            // On an old copy of the metadata, newer sessions would seem to be lost, and their guests would get errors.
+            self.context.may_decide().await?;
+        }
+        Ok(judged)
+    }
+
+    /// Closes a session. Does nothing if it is not the newest one.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn close(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
+        self.context.ledger.propose(Command::CloseSession { volume: id, epoch }).await?;
+        self.context.leases().forget(id, epoch);
+        tracing::info!(volume = %id, %epoch, "session closed");
+        Ok(())
+    }
+
+    /// The copysets of a segment's chunks. Allocates the segment if necessary.
+    ///
+    /// # Errors
+    /// `Fenced` for an old epoch, `Invalid` past the end of the volume, `NoSpace` if every copyset is full, `Unavailable` if there are no
+    /// copysets yet.
+    pub async fn allocate(
+        &self,
+        id: VolumeId,
+        epoch: Epoch,
+        index: SegmentIndex,
+    ) -> Result<Vec<CopysetId>, Refusal> {
+        self.context.may_decide().await?;
+        self.context
+            .ledger
+            .peek(|state| restored::may_allocate(&self.context.recovery, state, (id, epoch), index))?;
+        let now = Instant::now();
+        let needed = self.context.config.chunkservers_needed();
+        let placed = self.context.ledger.read(|state| match state.segment(id, index) {
+            // Log the command even if the segment is allocated, because `apply` checks the epoch.
+            Some(_) => Ok(Vec::new()),
+            None => self.allocator.place(state, &self.context.topology(), needed, now),
+        });
+        let copysets = placed.await??;
+        match self
+            .context
+            .ledger
+            .propose(Command::AllocateSegment { volume: id, epoch, index, copysets })
+            .await?
+        {
+            Answer::Segment(copysets) => Ok(copysets),
+            answer => Err(unexpected(&answer)),
+        }
+    }
+}
+
+/// Checks that the texts from the gateway are short enough to store.
+pub(crate) fn check_gateway(gateway: &Gateway) -> Result<(), Refusal> {
+    let place = gateway.place.as_ref().map_or(0, String::len);
+    if place > PLACE_BYTES_MAX {
+        return Err(Refusal::invalid(format!(
+            "place of a gateway must have at most {PLACE_BYTES_MAX} bytes: bytes={place}"
+        )));
+    }
+    match gateway.id.len() {
+        1..=GATEWAY_BYTES_MAX => Ok(()),
+        bytes => Err(Refusal::invalid(format!(
+            "gateway id must have 1 to {GATEWAY_BYTES_MAX} bytes: bytes={bytes}"
+        ))),
+    }
+}
+
+/// Refuses if the name belongs to another volume than the one that the caller knows, because its requests are meant for that one. The
+/// volume keeps its id, even if it is renamed while the session is being opened.
+fn is_known(volume: &Volume, known: Option<VolumeId>) -> Result<(), Refusal> {
+    match known {
+        Some(known) if known != volume.id => Err(Refusal::replaced(format!(
+            "another volume has this name now, unanswered requests are not carried out: name={} volume_id={} known_id={known}",
+            volume.name, volume.id
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The epoch, if the row can judge it. A restored row lacks the newest session if that never reached a copyset.
+fn on_record(state: &MetaState, volume: &Volume, epoch: Option<Epoch>) -> Option<Epoch> {
+    epoch.filter(|epoch| !state.predates_restore(volume) || *epoch <= volume.epoch)
+}
+
+/// Refuses if another gateway had a session since the resumed one (`no_late_duplicate`): its writes are newer than the requests that would
+/// be sent again. This is checked before the command is logged. `apply` compares the epoch again on which the check is based.
+fn may_resume(volume: &Volume, resumes: Option<Epoch>) -> Result<(), Refusal> {
+    let run = volume.run_since()..=volume.epoch;
+    match resumes {
+        Some(resumed) if !run.contains(&resumed) => Err(Refusal::fenced(format!(
+            "the volume was open on another gateway meanwhile or was rolled back, unanswered requests are not carried out: name={} \
+             resumed_epoch={resumed} epoch={} last_gateway={}",
+            volume.name,
+            volume.epoch,
+            volume.run.as_ref().map_or("", |run| run.gateway.id.as_str())
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses if the newest session is not the one that the caller knows. Checked before the command is logged, like [`may_resume`].
+fn follows(volume: &Volume, newest: Option<Epoch>) -> Result<(), Refusal> {
+    match newest {
+        Some(known) if known != volume.epoch => Err(Refusal::fenced(format!(
+            "another session was opened meanwhile: name={} epoch={} known_epoch={known}",
+            volume.name, volume.epoch
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn unexpected(answer: &Answer) -> Refusal {
+    Refusal::internal(format!("unexpected answer to a command: answer={answer:?}"))
+}

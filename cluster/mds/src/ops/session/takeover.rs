@@ -1,0 +1,108 @@
+//! The destination of a migration waits for a volume, and takes it over.
+//!
+//! Waiting logs nothing, and the source notices nothing of it. A takeover is an ordinary open that ignores the source's lease and begins a
+//! new run, so the source can not resume (`no_late_duplicate`).
+
+use super::{Opened, Sessions, on_record};
+use crate::ops::recovery::sessions as restored;
+use crate::ops::session::waiters::may_follow;
+use crate::state::MetaState;
+use crate::state::record::{Gateway, Volume};
+use crate::state::refusal::Refusal;
+use spline_types::{Epoch, VolumeId, VolumeName};
+use std::time::Instant;
+
+impl Sessions {
+    /// Describes a volume, and gives the gateway a lease as the waiter with this `number`. `seen` is the epoch of its first answer.
+    ///
+    /// # Errors
+    /// `Fenced` if a third gateway had a session since `seen`; `Precondition` below level 3, or if the volume is closed and another gateway
+    /// waits; `Unavailable` during a rollback; `Replaced`, `NotFound` and `Invalid` as for an open.
+    pub async fn wait(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        seen: Option<Epoch>,
+        known: Option<VolumeId>,
+        number: u64,
+        segments_known: Option<u32>,
+    ) -> Result<Opened, Refusal> {
+        let check = |state: &MetaState, volume: &Volume| {
+            self.may_wait(state, volume, gateway, seen)?;
+            self.context.waiters().grant(volume, gateway, number, Instant::now())
+        };
+        let volume = self.checked(name, gateway, known, check).await?;
+        if segments_known.is_none() {
+            tracing::info!(volume = %name, epoch = %volume.epoch, gateway = gateway.id, "a gateway waits for the volume");
+        }
+        self.describe(volume.id, volume.epoch, segments_known).await
+    }
+
+    /// Opens a session for a gateway that has waited since the epoch `seen`.
+    ///
+    /// # Errors
+    /// As [`Sessions::wait`].
+    pub async fn take_over(
+        &self,
+        name: &VolumeName,
+        gateway: &Gateway,
+        seen: Option<Epoch>,
+        known: Option<VolumeId>,
+    ) -> Result<Opened, Refusal> {
+        let check = |state: &MetaState, volume: &Volume| {
+            self.may_wait(state, volume, gateway, seen)?;
+            self.context.waiters().note_takeover(volume, Instant::now());
+            Ok(())
+        };
+        self.begin(name, gateway, known, false, check).await
+    }
+
+    fn may_wait(
+        &self,
+        state: &MetaState,
+        volume: &Volume,
+        gateway: &Gateway,
+        seen: Option<Epoch>,
+    ) -> Result<(), Refusal> {
+        // Older chunkservers refuse reads without a session.
+        state.require_snapshots("a migration")?;
+        gateway.level.is_enough_for(state.level()).map_err(Refusal::unavailable)?;
+        if let Some(seen) = on_record(state, volume, seen)
+            && !may_follow(volume, gateway, seen)
+        {
+            return Err(overtaken(state, volume, seen));
+        }
+        state.require_no_rollback(volume.id).map_err(Refusal::unavailable)?;
+        // Without a session the guest runs where an export waits, and that one can not be a source.
+        match seen.is_none() && volume.session.is_none() {
+            true => self.require_no_other_waiter(volume, gateway),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn require_no_other_waiter(&self, volume: &Volume, gateway: &Gateway) -> Result<(), Refusal> {
+        match self.context.waiters().of(volume, Instant::now()).find(|waiter| !waiter.is(gateway)) {
+            None => Ok(()),
+            Some(waiter) => Err(Refusal::precondition(format!(
+                "an export on another gateway waits for the volume, and a guest may run there; end that export, or run `spline export \
+                 take-over {name}` there before the guest moves on: name={name} gateway={}",
+                waiter.id,
+                name = volume.name
+            ))),
+        }
+    }
+}
+
+fn overtaken(state: &MetaState, volume: &Volume, seen: Epoch) -> Refusal {
+    let last = volume.run.as_ref().map_or("", |run| run.gateway.id.as_str());
+    let facts =
+        format!("name={} waited_since_epoch={seen} epoch={} last_gateway={last}", volume.name, volume.epoch);
+    match restored::is_unheard(state, volume) {
+        true => Refusal::unavailable(format!(
+            "the restored metadata does not know yet who had the volume; if that lasts, start this export again: {facts}"
+        )),
+        false => Refusal::fenced(format!(
+            "the volume went to a third gateway or was rolled back while this export waited, end the export: {facts}"
+        )),
+    }
+}

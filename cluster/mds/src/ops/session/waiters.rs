@@ -1,0 +1,104 @@
+//! Leases of the gateways that wait for a volume, as destinations of a migration. They are soft state of one term.
+//!
+//! Called by [`crate::ops::session`] and [`crate::ops::volume`], which pass the time. A lease only keeps others away from a volume that a
+//! guest may be reading. Whether a takeover is safe is decided by the volume's run ([`may_follow`]). Must never know: the log, the network.
+
+use crate::state::record::{Gateway, Volume};
+use crate::state::refusal::Refusal;
+use spline_types::{Epoch, VolumeId};
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// Most gateways that wait for one volume. A migration needs one; the others are left from migrations that failed.
+const WAITERS_MAX: usize = 16;
+
+#[derive(Debug)]
+struct Waiter {
+    gateway: Gateway,
+    /// The number that its client has drawn.
+    number: u64,
+    /// The volume's epoch at its last renewal.
+    seen: Epoch,
+    expires: Instant,
+}
+
+/// The waiters of all volumes.
+#[derive(Debug)]
+pub struct Waiters {
+    length: Duration,
+    waiting: HashMap<VolumeId, Vec<Waiter>>,
+    /// Sessions that a takeover has ended, and until when their gateways are told so.
+    sources: HashMap<(VolumeId, Epoch), Instant>,
+}
+
+/// Whether a gateway that began to wait at the epoch `seen` may have the volume: it has stayed with the source since, or is with this
+/// gateway, whose takeover was interrupted (`no_late_duplicate`).
+pub fn may_follow(volume: &Volume, gateway: &Gateway, seen: Epoch) -> bool {
+    (volume.run_since()..=volume.epoch).contains(&seen) || volume.was_last_with(gateway)
+}
+
+impl Waiters {
+    /// Starts without waiters. Each lease has this `length`.
+    pub fn new(length: Duration) -> Self {
+        Self { length, waiting: HashMap::new(), sources: HashMap::new() }
+    }
+
+    /// Gives a gateway a full lease, in place of one that it has.
+    ///
+    /// # Errors
+    /// `Unavailable` if too many wait.
+    pub fn grant(
+        &mut self,
+        volume: &Volume,
+        gateway: &Gateway,
+        number: u64,
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        let waiting = self.waiting.entry(volume.id).or_default();
+        waiting.retain(|waiter| waiter.expires > now && !waiter.gateway.is(gateway));
+        if waiting.len() >= WAITERS_MAX {
+            return Err(Refusal::unavailable(format!(
+                "too many gateways wait for the volume, end the exports of failed migrations: name={} limit={WAITERS_MAX}",
+                volume.name
+            )));
+        }
+        waiting.push(Waiter {
+            gateway: gateway.clone(),
+            number,
+            seen: volume.epoch,
+            expires: now + self.length,
+        });
+        Ok(())
+    }
+
+    /// Ends a lease, unless it was replaced.
+    pub fn release(&mut self, volume: VolumeId, number: u64) {
+        self.waiting.entry(volume).and_modify(|waiting| waiting.retain(|waiter| waiter.number != number));
+    }
+
+    /// The gateways that wait for a volume. A new run ends all waiting: for the one that has taken over, and for those that came too late.
+    pub fn of(&self, volume: &Volume, now: Instant) -> impl Iterator<Item = &Gateway> + use<'_> {
+        let (all, since) = (self.waiting.get(&volume.id).into_iter().flatten(), volume.run_since());
+        all.filter(move |waiter| waiter.expires > now && waiter.seen >= since).map(|waiter| &waiter.gateway)
+    }
+
+    /// Notes that the volume's newest session is about to be taken over.
+    pub fn note_takeover(&mut self, volume: &Volume, now: Instant) {
+        self.sources.insert((volume.id, volume.epoch), now + self.length);
+    }
+
+    /// Whether a lost session is known to have ended by a takeover.
+    pub fn was_taken_over(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        self.sources.contains_key(&(volume, epoch))
+    }
+
+    /// Forgets what has run out, and counts the leases.
+    pub fn prune(&mut self, now: Instant) -> usize {
+        self.sources.retain(|_, until| *until > now);
+        self.waiting.retain(|_, waiting| {
+            waiting.retain(|waiter| waiter.expires > now);
+            !waiting.is_empty()
+        });
+        self.waiting.values().map(Vec::len).sum()
+    }
+}

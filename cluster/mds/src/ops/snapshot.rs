@@ -1,0 +1,185 @@
+//! Operations on snapshots and clones.
+//!
+//! Called by [`crate::service`], and by schedules and tasks. What depends on time, gateways or readers is judged here; `apply` checks
+//! the rest. Must never know: generated types.
+//!
+//! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the `cut_coordinator`. `clone` makes clones,
+//! `list` shows snapshots, `readers` has the leases of those who read one. `cleanup` removes what nobody needs and gives orders to
+//! copysets. [`crate::metrics::snapshots`] has the metrics.
+
+mod cleanup;
+mod clone;
+mod cut;
+mod cut_coordinator;
+mod list;
+mod readers;
+
+pub(crate) use cleanup::keep_tidy;
+pub use cut::{Cut, Origin};
+pub use cut_coordinator::{Hold, SessionEra};
+pub use list::SnapshotInfo;
+pub use readers::Reader;
+
+use crate::ops::context::Context;
+use crate::ops::recovery::{self, sessions as restored};
+use crate::ops::volume::{VolumeInfo, Volumes, require_unused};
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::record::Volume;
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::state::snapshots::{SnapshotCommand, SnapshotId};
+use readers::Readers;
+use spline_types::{SnapshotName, VolumeName};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// Most clones and tasks that the answer to a deletion names.
+const NEEDS_NAMED_MAX: usize = 8;
+
+/// The operations on snapshots. Its locks are taken after the state's.
+#[derive(Clone)]
+pub struct Snapshots {
+    context: Arc<Context>,
+    volumes: Volumes,
+    board: Arc<cut_coordinator::Board>,
+    readers: Arc<Mutex<Readers>>,
+    /// Held from the choice of snapshots to bury until that is logged.
+    burying: Arc<tokio::sync::Mutex<()>>,
+    unheld: Arc<Mutex<cleanup::Unheld>>,
+}
+
+impl Snapshots {
+    /// Uses the shared context.
+    pub fn new(context: Arc<Context>) -> Self {
+        let (board, burying, unheld) = Default::default();
+        let readers = Arc::new(Mutex::new(Readers::new(context.config.lease, Instant::now())));
+        Self { volumes: Volumes::new(Arc::clone(&context)), context, board, readers, burying, unheld }
+    }
+
+    /// Renames a snapshot. Succeeds also if only the new name exists, as after an earlier call.
+    ///
+    /// # Errors
+    /// `NotFound`; `Exists` if both names do.
+    pub async fn rename(&self, name: &VolumeName, new_name: SnapshotName) -> Result<SnapshotInfo, Refusal> {
+        self.context.may_decide().await?;
+        let id = match (self.id_of(name).await, name.snapshot()) {
+            (Err(missing), Some((volume, _))) if missing.kind == RefusalKind::NotFound => {
+                let renamed = format!("{volume}@{new_name}").parse().map_err(Refusal::invalid)?;
+                return self.get(if_found(self.id_of(&renamed).await)?.ok_or(missing)?).await;
+            }
+            (id, _) => id?,
+        };
+        self.log(SnapshotCommand::Rename(id, new_name.clone())).await?;
+        tracing::info!(%name, %new_name, "snapshot renamed");
+        self.get(id).await
+    }
+
+    /// Deletes a snapshot. Returns some of what keeps its space, or `None` if it did not exist.
+    ///
+    /// # Errors
+    /// `Invalid` for the name of a volume.
+    pub async fn delete(&self, name: &VolumeName) -> Result<Option<Vec<String>>, Refusal> {
+        self.context.may_decide().await?;
+        let Some(id) = if_found(self.id_of(name).await)? else { return Ok(None) };
+        self.log(SnapshotCommand::Hide(id)).await?;
+        tracing::info!(%name, era = %id.era, "snapshot deleted");
+        // At once, so that a volume at its limit has room for the next one.
+        self.bury().await;
+        let mut needs: Vec<_> =
+            self.context.ledger.peek(|state| state.needs(id).take(NEEDS_NAMED_MAX).collect());
+        needs.extend(
+            self.readers().is_read(id, Instant::now()).then(|| "an export or another reader".to_owned()),
+        );
+        Ok(Some(needs))
+    }
+
+    /// Begins a rollback, unless that one is under way.
+    ///
+    /// # Errors
+    /// `NotFound`; `InUse` while the volume is open, or is rolled back to another snapshot.
+    pub async fn roll_back(&self, name: &VolumeName, force: bool) -> Result<VolumeInfo, Refusal> {
+        self.may_change("a rollback").await?;
+        let id = self.id_of(name).await?;
+        let info = if_found(self.volumes.get_by_id(id.volume).await)?.ok_or_else(|| {
+            Refusal::not_found(format!(
+                "the snapshot's volume was deleted, clone the snapshot instead: name={name}"
+            ))
+        })?;
+        require_unused(&info, force)?;
+        self.context.ledger.peek(|state| require_heard(state, &info.volume, force))?;
+        let is_counted = |state: &MetaState| {
+            !restored::is_unheard(state, &info.volume)
+                || self.context.recovery.has_counted(state, id.volume, Instant::now())
+        };
+        if !self.context.ledger.peek(is_counted) {
+            // As for an open: the order must reach every copyset that has data.
+            recovery::recount(&self.context, id.volume).await?;
+        }
+        self.log(SnapshotCommand::RollBack(id, info.volume.epoch)).await?;
+        self.context.leases().forget(id.volume, info.volume.epoch);
+        tracing::info!(%name, "volume is rolled back");
+        self.volumes.get_by_id(id.volume).await
+    }
+
+    /// The id of a listed snapshot.
+    ///
+    /// # Errors
+    /// As [`MetaState::snapshot_named`].
+    pub async fn id_of(&self, name: &VolumeName) -> Result<SnapshotId, Refusal> {
+        self.context.ledger.read(|state| state.snapshot_named(name).map(|(id, _)| id)).await?
+    }
+
+    /// Gives a reader a lease on a snapshot, or renews it.
+    ///
+    /// # Errors
+    /// `NotFound` if it is dead for sure. `Unavailable` in any doubt, so that guests wait.
+    pub async fn keep(&self, id: SnapshotId, reader: Reader) -> Result<(), Refusal> {
+        let kept = self.context.ledger.read(|state| {
+            let granted = state.ready(id).map(|_| self.readers().grant(id, reader, Instant::now()));
+            state.require_recovered().and(granted)
+        });
+        match kept.await? {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Refusal::unavailable("the snapshot is being removed, ask again")),
+            Err(refusal) => self.context.may_decide().await.and(Err(refusal)),
+        }
+    }
+
+    /// Ends the lease of a reader.
+    pub fn release(&self, id: SnapshotId, reader: Reader) {
+        self.readers().release(id, reader);
+    }
+
+    async fn may_change(&self, what: &str) -> Result<(), Refusal> {
+        self.context.may_decide().await?;
+        self.context.ledger.read(|state| state.require_snapshots(what)).await?
+    }
+
+    async fn log(&self, command: SnapshotCommand) -> Result<(), Refusal> {
+        self.context.ledger.propose(Command::Snapshots(command)).await.map(drop)
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Readers> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Turns `NotFound` into `None`.
+pub(crate) fn if_found<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refusal> {
+    match result {
+        Err(refusal) if refusal.kind == RefusalKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Refuses a volume that may only seem to be closed, because its session is missing in restored metadata.
+fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), Refusal> {
+    match volume.session.is_none() && restored::is_unheard(state, volume) && !force {
+        false => Ok(()),
+        true => Err(Refusal::in_use(format!(
+            "the restored metadata does not know whether a gateway still writes to the volume: export it once, or use --force if none \
+             does: name={}",
+            volume.name
+        ))),
+    }
+}

@@ -1,0 +1,129 @@
+//! Removes what nobody needs: hidden snapshots, failed cuts, abandoned provisional volumes. Hands orders to copysets.
+//!
+//! Called by [`crate::Mds`] and for each heartbeat. The work follows what is to be done, not the number of snapshots.
+
+use super::Snapshots;
+use crate::ops::leadership::Terms;
+use crate::state::snapshots::{Done, Order, SnapshotCommand, Tally};
+use spline_types::{CopysetId, Epoch, VolumeId};
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+use std::time::Instant;
+
+/// Most snapshots that one command buries. Each may change the list of a volume, and other commands wait meanwhile.
+const BURIED_MAX: usize = 1024;
+/// Most orders in the answer to a heartbeat. The command that records them then stays below 1 MiB. The report that they are done comes at
+/// once, and gets the next ones.
+const ORDERS_MAX: usize = 256;
+/// Most of them for one copyset, so that one that is stuck leaves room for the others.
+const COPYSET_ORDERS_MAX: usize = 16;
+
+/// Since when nobody holds a provisional volume.
+pub(super) type Unheld = BTreeMap<(VolumeId, Epoch), Instant>;
+
+/// Tidies whenever this server leads, until the task is aborted.
+pub(crate) async fn keep_tidy(terms: Arc<Terms>) {
+    loop {
+        tokio::time::sleep(crate::TICK).await;
+        match terms.current().await {
+            Ok(term) => term.snapshots.tidy().await,
+            Err(_) => terms.metrics.snapshots.set(Tally::default(), 0),
+        }
+    }
+}
+
+impl Snapshots {
+    async fn tidy(&self) {
+        let readers = self.readers().prune(Instant::now());
+        self.context.metrics.snapshots.set(self.context.ledger.peek(|state| state.tally()), readers);
+        if self.may_change("tidying").await.is_err() {
+            return;
+        }
+        for (volume, epoch) in self.abandoned(Instant::now()) {
+            match self.log(SnapshotCommand::Abandon(volume, epoch)).await {
+                Ok(()) => {
+                    tracing::info!(id = %volume, "provisional volume deleted: its import has ended early")
+                }
+                Err(refusal) => {
+                    tracing::warn!(id = %volume, %refusal, "could not delete a provisional volume")
+                }
+            }
+            self.context.leases().forget(volume, epoch);
+        }
+        self.bury().await;
+    }
+
+    /// The provisional volumes that nobody has held for a lease.
+    fn abandoned(&self, now: Instant) -> Vec<(VolumeId, Epoch)> {
+        let idle: Vec<_> = self.context.ledger.peek(|state| {
+            let leases = self.context.leases();
+            let idle = state
+                .provisional()
+                .filter(|row| row.session.is_none() || leases.left(row.id, row.epoch, now).is_zero());
+            idle.map(|row| (row.id, row.epoch)).collect()
+        });
+        let mut unheld = self.unheld.lock().unwrap_or_else(PoisonError::into_inner);
+        *unheld = idle.into_iter().map(|key| (key, unheld.get(&key).copied().unwrap_or(now))).collect();
+        unheld
+            .iter()
+            .filter(|(_, since)| **since + self.context.config.lease <= now)
+            .map(|(key, _)| *key)
+            .collect()
+    }
+
+    /// If it fails, the next tick tries again.
+    pub(super) async fn bury(&self) {
+        let _one = self.burying.lock().await;
+        let dead = self.context.ledger.peek(|state| {
+            let unneeded = state.loose().filter(|id| state.needs(*id).next().is_none());
+            let (hidden, mut dead): (Vec<_>, Vec<_>) = unneeded.partition(|id| state.ready(*id).is_ok());
+            dead.retain(|id| !self.board.is_taken(id.volume));
+            dead.truncate(BURIED_MAX);
+            dead.extend(self.readers().doom(hidden, BURIED_MAX - dead.len(), Instant::now()));
+            dead
+        });
+        if !dead.is_empty()
+            && let Err(refusal) = self.log(SnapshotCommand::Bury(dead)).await
+        {
+            tracing::warn!(%refusal, "could not remove snapshots that nothing needs");
+        }
+    }
+
+    /// Records the orders that a chunkserver reports as done, and returns the next ones for the copysets that it leads.
+    pub async fn exchange(
+        &self,
+        led: &[CopysetId],
+        done: Vec<(CopysetId, VolumeId, Order)>,
+    ) -> Vec<(CopysetId, VolumeId, Order)> {
+        let mut news: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        self.context.ledger.peek(|state| {
+            let is_new = |(copyset, volume, order): &(_, _, _)| {
+                state
+                    .errands(*volume)
+                    .iter()
+                    .any(|errand| errand.order == *order && errand.left.contains(copyset))
+            };
+            for (copyset, volume, order) in done.into_iter().filter(is_new).take(ORDERS_MAX) {
+                news.entry((volume, order)).or_default().push(copyset);
+            }
+        });
+        let news: Vec<_> =
+            news.into_iter().map(|((volume, order), copysets)| Done { volume, order, copysets }).collect();
+        if !news.is_empty()
+            && let Err(refusal) = self.log(SnapshotCommand::Done(news)).await
+        {
+            // The same orders again would be reported again at once.
+            tracing::warn!(%refusal, "could not record which orders copysets have carried out");
+            return Vec::new();
+        }
+        self.context.ledger.peek(|state| {
+            let of = |&copyset: &CopysetId| {
+                state
+                    .orders_for(copyset)
+                    .take(COPYSET_ORDERS_MAX)
+                    .map(move |(volume, order)| (copyset, volume, order.clone()))
+            };
+            led.iter().flat_map(of).take(ORDERS_MAX).collect()
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! Makes clones of snapshots and of volumes.
+
+use super::{Origin, Reader, Snapshots};
+use crate::ops::context::unix_ms;
+use crate::ops::volume::{VolumeInfo, check_count, check_name, check_size, no_such_volume};
+use crate::state::MetaState;
+use crate::state::record::Volume;
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::state::snapshots::{NewClone, SegmentSet, SnapshotCommand, SnapshotId, Source, Turns};
+use spline_types::{VolumeId, VolumeName};
+use std::time::Instant;
+
+/// Most places that are chosen for a clone. Further segments repeat them, so the largest clone is as quick as one of 256 GiB.
+const PLACES_MAX: usize = 256;
+
+/// What a caller has asked for.
+struct Asked<'a> {
+    source: Source,
+    /// The source's volume.
+    parent: Volume,
+    name: &'a VolumeName,
+    size: Option<u64>,
+}
+
+impl Snapshots {
+    /// Clones a snapshot or a volume, by default in its size. Also tells whether that clone existed.
+    ///
+    /// # Errors
+    /// `Exists` if the name belongs to something else; `Precondition` for too many layers; `Invalid`; `NotFound`; those of a cut.
+    pub async fn create_clone(
+        &self,
+        of: &VolumeName,
+        name: &VolumeName,
+        size: Option<u64>,
+    ) -> Result<(VolumeInfo, bool), Refusal> {
+        check_name(name)?;
+        self.may_change("a clone").await?;
+        let ledger = &self.context.ledger;
+        let (source, parent) = ledger.peek(|state| source(state, of))?;
+        size.iter().try_for_each(|size| check_size(*size, parent.block_size))?;
+        let asked = Asked { source, parent, name, size };
+        let existed = ledger.peek(|state| existing(state, &asked))?.is_some()
+            || match self.add_clone(&asked).await {
+                // The same request may have come twice at once.
+                Err(refusal) if refusal.kind == RefusalKind::Exists => true,
+                other => other.map(|()| false)?,
+            };
+        let id = ledger.peek(|state| existing(state, &asked))?.ok_or_else(|| no_such_volume(name))?;
+        tracing::info!(source = %of, %name, %id, existed, "volume cloned");
+        Ok((self.volumes.get_by_id(id).await?, existed))
+    }
+
+    async fn add_clone(&self, asked: &Asked<'_>) -> Result<(), Refusal> {
+        self.context.ledger.peek(check_count)?;
+        if let Source::Snapshot(id) = asked.source {
+            return self.add_over(id, asked).await;
+        }
+        let name = &asked.parent.name;
+        let cut = self.cut(std::slice::from_ref(name), Origin::Hidden, false).await?;
+        let id = cut.ids.into_iter().find(|id| id.volume == asked.parent.id);
+        let id = id.ok_or_else(|| {
+            Refusal::conflict(format!("another volume got the name meanwhile, try again: name={name}"))
+        })?;
+        let added = self.add_over(id, asked).await;
+        self.release(id, Reader::Cutter);
+        added
+    }
+
+    async fn add_over(&self, id: SnapshotId, asked: &Asked<'_>) -> Result<(), Refusal> {
+        let layer = self.context.ledger.peek(|state| state.as_layer(id))?;
+        let clone = NewClone {
+            name: asked.name.clone(),
+            size: asked.size.unwrap_or(layer.size),
+            block_size: asked.parent.block_size,
+            on_unavailable: asked.parent.on_unavailable,
+            source: asked.source.clone(),
+            places: self.place(&layer.segments)?,
+            layer,
+            now_ms: unix_ms(),
+        };
+        self.log(SnapshotCommand::Clone(clone)).await
+    }
+
+    /// The places for a clone with these segments. They do not follow the parent's: all clones of an image would share its copysets.
+    ///
+    /// # Errors
+    /// As for any new segment.
+    pub fn place(&self, segments: &SegmentSet) -> Result<Vec<Turns>, Refusal> {
+        let (count, needed) =
+            (segments.iter().take(PLACES_MAX).count(), self.context.config.chunkservers_needed());
+        let placed = self.context.ledger.peek(|state| {
+            crate::scheduler::allocation::place_many(
+                state,
+                &self.context.topology(),
+                count,
+                needed,
+                Instant::now(),
+            )
+        });
+        Ok(placed?.into_iter().map(Turns).collect())
+    }
+}
+
+fn source(state: &MetaState, name: &VolumeName) -> Result<(Source, Volume), Refusal> {
+    let found = match name.snapshot() {
+        None => state.volume_named(name).map(|volume| (Source::Volume(volume.id), volume.clone())),
+        Some(_) => {
+            let (id, _) = state.snapshot_named(name)?;
+            state.owner(id.volume).map(|volume| (Source::Snapshot(id), volume.clone()))
+        }
+    };
+    found.ok_or_else(|| no_such_volume(name))
+}
+
+/// The clone, if it exists as asked.
+fn existing(
+    state: &MetaState,
+    Asked { source, name, size, .. }: &Asked<'_>,
+) -> Result<Option<VolumeId>, Refusal> {
+    match state.volume_named(name) {
+        Some(volume) if volume.lineage.source.as_ref() != Some(source) => Err(Refusal::exists(format!(
+            "a volume of this name exists and is no clone of this source, choose another name: name={name}"
+        ))),
+        Some(volume) if size.is_some_and(|size| size != volume.size) => Err(Refusal::exists(format!(
+            "this clone exists with another size, resize it or choose another name: name={name} size={}",
+            volume.size
+        ))),
+        found => Ok(found.map(|volume| volume.id)),
+    }
+}

@@ -1,0 +1,331 @@
+//! The cut: logs the next era, waits until the gateways write in it, and logs that the snapshots are ready (`cut_is_a_point`).
+//!
+//! An attempt is void if a session begins or ends meanwhile, or a hold breaks; then the next one cuts anew. The future may be dropped at
+//! any point: `cleanup` buries what it leaves, as it does after a change of the leader.
+
+use super::cut_coordinator::Turn;
+use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
+use crate::ops::context::unix_ms;
+use crate::ops::volume::no_such_volume;
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::state::snapshots::{self as rows, Part, SnapshotCommand, SnapshotId};
+use crate::state::{MetaState, named};
+use spline_types::{SnapshotName, VolumeId, VolumeName};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Most volumes of one cut. All their guests wait for the slowest gateway.
+const GROUP_MAX: usize = 64;
+/// How long a gateway may be silent, and how long new attempts begin. Enough for its restart, or for it to find a new leader.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Longest wait for other cuts of the same volumes. With [`PATIENCE`] it is less than the 10 s that callers wait.
+const TURN_LIMIT: Duration = Duration::from_secs(4);
+/// How often a cut without an answer looks whether its session still exists. Other guests of a group are held meanwhile.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Longest wait of a gateway for orders. It then asks again, and so finds a new leader.
+const FOLLOW_LIMIT: Duration = Duration::from_secs(1);
+
+/// Who wants a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A user.
+    Manual,
+    /// A schedule, which will also delete it.
+    Schedule,
+    /// A clone or a task, which must be logged within a lease. The snapshot has no name.
+    Hidden,
+}
+
+/// Snapshots of one point.
+#[derive(Clone, Debug)]
+pub struct Cut {
+    /// In the order of the request.
+    pub ids: Vec<SnapshotId>,
+    /// They were there before the call.
+    pub existed: bool,
+}
+
+/// A volume, and the name for its snapshot.
+type Wanted = (VolumeId, Option<SnapshotName>);
+
+struct Attempt {
+    cut: rows::Cut,
+    /// The parts whose volumes are open.
+    open: Vec<Part>,
+}
+
+/// Why an attempt has failed.
+enum Setback {
+    /// The next one may succeed. Contains the reason.
+    Void(String),
+    /// The gateways of these parts do not answer.
+    Silent(Vec<Part>),
+    Refused(Refusal),
+}
+
+impl From<Refusal> for Setback {
+    fn from(refusal: Refusal) -> Self {
+        match refusal.kind {
+            RefusalKind::Conflict => Self::Void(refusal.message),
+            _ => Self::Refused(refusal),
+        }
+    }
+}
+
+impl Snapshots {
+    /// Cuts all these snapshots at one point, or none. Hidden ones are named by their volumes. With `force`, a gateway that does not
+    /// answer loses its session.
+    ///
+    /// # Errors
+    /// `Exists` if only some exist; `InUse` for a silent gateway or a rollback; `NoSpace` at a limit; `NotFound`; `Invalid`.
+    pub async fn cut(&self, names: &[VolumeName], origin: Origin, force: bool) -> Result<Cut, Refusal> {
+        let (start, ledger) = (Instant::now(), &self.context.ledger);
+        self.may_change("a snapshot").await?;
+        let wanted = ledger.peek(|state| wanted(state, names, origin))?;
+        let turn =
+            self.board.take(wanted.iter().map(|(volume, _)| *volume).collect(), start + TURN_LIMIT).await;
+        let until = Instant::now() + PATIENCE;
+        loop {
+            if let Some(ids) = ledger.read(|state| existing(state, &wanted)).await?? {
+                return Ok(Cut { ids, existed: true });
+            }
+            let turn = turn.as_ref().ok_or_else(|| {
+                Refusal::unavailable(format!(
+                    "an earlier cut still waits for a gateway, try again: names={}",
+                    joined(names)
+                ))
+            })?;
+            let attempt = ledger.peek(|state| self.plan(state, &wanted, origin, force))?;
+            let ids: Vec<_> = attempt.cut.parts.iter().map(|part| part.id).collect();
+            let Err(setback) = self.attempt(turn, attempt, force).await else {
+                self.context.metrics.snapshots.cut(start.elapsed());
+                tracing::info!(names = joined(names), ?origin, "snapshots cut");
+                return Ok(Cut { ids, existed: false });
+            };
+            turn.post(&[]);
+            if ledger.peek(|state| ids.iter().any(|id| state.snapshot(*id).is_some())) {
+                self.log(SnapshotCommand::Bury(ids)).await?;
+            }
+            self.overcome(setback, force, until).await?;
+        }
+    }
+
+    /// Succeeds if another attempt is to be made.
+    async fn overcome(&self, setback: Setback, force: bool, until: Instant) -> Result<(), Refusal> {
+        self.context.metrics.snapshots.attempt(match setback {
+            Setback::Void(_) => "void",
+            Setback::Silent(_) => "silent",
+            Setback::Refused(_) => "refused",
+        });
+        match setback {
+            Setback::Refused(refusal) => Err(refusal),
+            Setback::Void(_) if Instant::now() < until => Ok(()),
+            Setback::Void(why) => Err(Refusal::unavailable(format!("no snapshot was made, try again; {why}"))),
+            Setback::Silent(parts) if force => {
+                for Part { id, epoch, .. } in parts {
+                    self.log(SnapshotCommand::TakeSession(id.volume, epoch)).await?;
+                    self.context.leases().forget(id.volume, epoch);
+                    tracing::warn!(volume = %id.volume, %epoch, "session is taken from its silent gateway, as an operator has asked");
+                }
+                Ok(())
+            }
+            Setback::Silent(parts) => Err(self.context.ledger.peek(|state| {
+                let volumes: Vec<_> = parts.iter().filter_map(|part| state.volume(part.id.volume)).collect();
+                Refusal::in_use(format!(
+                    "a gateway does not answer, and its guests may still write: start it, or use `spline snapshot create --force` if \
+                     that host is gone for good: {}",
+                    named(&volumes)
+                ))
+            })),
+        }
+    }
+
+    fn plan(
+        &self,
+        state: &MetaState,
+        wanted: &[Wanted],
+        origin: Origin,
+        force: bool,
+    ) -> Result<Attempt, Refusal> {
+        self.require_room(state)?;
+        let (mut parts, mut open) = (Vec::new(), Vec::new());
+        for (id, name) in wanted {
+            let volume = state
+                .volume(*id)
+                .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))?;
+            require_heard(state, volume, force)?;
+            let part = Part {
+                id: SnapshotId { volume: *id, era: volume.lineage.era },
+                epoch: volume.epoch,
+                name: name.clone(),
+            };
+            open.extend(volume.session.is_some().then(|| part.clone()));
+            parts.push(part);
+        }
+        Ok(Attempt {
+            cut: rows::Cut { parts, scheduled: origin == Origin::Schedule, now_ms: unix_ms() },
+            open,
+        })
+    }
+
+    fn require_room(&self, state: &MetaState) -> Result<(), Refusal> {
+        let topology = self.context.topology();
+        let mut servers =
+            state.chunkservers().filter(|row| !row.gone && state.copysets_of(row.id).next().is_some());
+        match servers.find(|row| topology.last_report(row.id).map_or(row.full, |report| report.full)) {
+            None => Ok(()),
+            Some(full) => Err(Refusal::no_space(format!(
+                "a disk is full, and after a snapshot even overwriting takes space: add disks, or delete volumes or snapshots: \
+                 chunkserver={}",
+                full.id
+            ))),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        turn: &Turn<'_>,
+        Attempt { cut, open }: Attempt,
+        force: bool,
+    ) -> Result<(), Setback> {
+        let now = || Instant::now().into_std();
+        let is_dead =
+            |part: &&Part| force && self.context.leases().left(part.id.volume, part.epoch, now()).is_zero();
+        let dead: Vec<Part> = open.iter().filter(is_dead).cloned().collect();
+        if !dead.is_empty() {
+            return Err(Setback::Silent(dead));
+        }
+        self.log(SnapshotCommand::BeginCut(cut.clone())).await?;
+        // Closed volumes do not change, so the cut of a single session is a point for all.
+        let steps: &[Hold] = if open.len() > 1 { &[Hold::Holding, Hold::Released] } else { &[Hold::None] };
+        for hold in steps {
+            self.bring(turn, &open, *hold).await?;
+        }
+        for part in cut.parts.iter().filter(|part| part.name.is_none()) {
+            self.readers().grant(part.id, Reader::Cutter, now());
+        }
+        Ok(self.log(SnapshotCommand::FinishCut(cut)).await?)
+    }
+
+    /// Brings all sessions to the next era, with this hold.
+    async fn bring(&self, turn: &Turn<'_>, open: &[Part], hold: Hold) -> Result<(), Setback> {
+        let order = |part: &Part| SessionEra {
+            volume: part.id.volume,
+            epoch: part.epoch,
+            era: part.next_era(),
+            hold,
+        };
+        turn.post(&open.iter().map(order).collect::<Vec<_>>());
+        let mut listener = self.board.listen(open.iter().map(|part| part.id.volume).collect());
+        let is_awaited = |part: &&Part| {
+            turn.answer(part.id.volume).is_none_or(|answer| (answer, hold) == (Hold::Holding, Hold::Released))
+        };
+        let until = Instant::now() + PATIENCE;
+        // Even if a hold has broken, the slowest is awaited: each new attempt would hold the other guests again.
+        while let awaited = open.iter().filter(is_awaited).collect::<Vec<_>>()
+            && !awaited.is_empty()
+        {
+            self.context
+                .ledger
+                .read(|state| awaited.iter().try_for_each(|part| may_answer(state, part)))
+                .await??;
+            if Instant::now() >= until {
+                return Err(Setback::Silent(awaited.into_iter().cloned().collect()));
+            }
+            listener.next(Instant::now() + LOOK_EVERY).await;
+        }
+        match open.iter().find(|part| turn.answer(part.id.volume) != Some(hold)) {
+            None => Ok(()),
+            Some(part) => Err(Setback::Void(format!(
+                "a gateway did not hold its guest until the slowest one had cut: name={}",
+                self.context.ledger.peek(|state| state.title(part.id))
+            ))),
+        }
+    }
+
+    /// Notes how sessions are, and waits a while for orders that change any of them.
+    ///
+    /// # Errors
+    /// `Unavailable` from an old copy.
+    pub async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, Refusal> {
+        self.context.is_newest()?;
+        let until = Instant::now() + FOLLOW_LIMIT;
+        let mut listener = self.board.listen(sessions.iter().map(|told| told.volume).collect());
+        loop {
+            let orders: Vec<_> = self.context.ledger.peek(|state| {
+                let era = |told: &SessionEra| {
+                    let volume = state.volume(told.volume).filter(|_| !state.is_recovering())?;
+                    (volume.epoch == told.epoch).then_some(volume.lineage.era)
+                };
+                sessions.iter().filter_map(|told| self.board.follow(*told, era(told))).collect()
+            });
+            if !orders.is_empty() || listener.next(until).await.is_none() {
+                return Ok(orders);
+            }
+        }
+    }
+}
+
+/// Checks that it is of use to wait for the gateway of a part.
+fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
+    if state
+        .volume(part.id.volume)
+        .is_none_or(|volume| volume.epoch != part.epoch || volume.session.is_none())
+    {
+        return Err(Refusal::conflict(format!(
+            "the volume was opened or closed meanwhile: name={}",
+            state.title(part.id)
+        )));
+    }
+    // The next term has buried it. Gateways call that one, so their silence here means nothing.
+    state
+        .snapshot(part.id)
+        .map(drop)
+        .ok_or_else(|| Refusal::unavailable("the leader's term ended during the cut, try again"))
+}
+
+fn wanted(state: &MetaState, names: &[VolumeName], origin: Origin) -> Result<Vec<Wanted>, Refusal> {
+    if !(1..=GROUP_MAX).contains(&names.len()) {
+        return Err(Refusal::invalid(format!(
+            "name 1 to {GROUP_MAX} snapshots for one cut: count={}",
+            names.len()
+        )));
+    }
+    let mut seen = BTreeSet::new();
+    let resolve = |name: &VolumeName| {
+        // A repeated call finds its snapshot even if the volume was deleted since.
+        let kept = match origin {
+            Origin::Hidden => None,
+            _ => if_found(state.snapshot_named(name))?.map(|(id, _)| id.volume),
+        };
+        let split = name.snapshot().filter(|_| origin != Origin::Hidden);
+        let (volume, snapshot) =
+            split.map_or((name.clone(), None), |(volume, snapshot)| (volume, Some(snapshot)));
+        let id =
+            state.volume_named(&volume).map(|row| row.id).or(kept).ok_or_else(|| no_such_volume(&volume))?;
+        match seen.insert(id) {
+            true => Ok((id, snapshot)),
+            false => Err(Refusal::invalid(format!("name each volume only once in a cut: name={volume}"))),
+        }
+    };
+    names.iter().map(resolve).collect()
+}
+
+/// The wanted snapshots, if an earlier cut has made them all.
+fn existing(state: &MetaState, wanted: &[Wanted]) -> Result<Option<Vec<SnapshotId>>, Refusal> {
+    let find = |(volume, name): &Wanted| state.listed_of(*volume).find(|(_, row)| row.name == *name);
+    let found: Vec<_> = wanted.iter().filter_map(find).collect();
+    let Some((id, first)) = found.first() else { return Ok(None) };
+    match found.len() == wanted.len() && found.iter().all(|(_, row)| row.created_ms == first.created_ms) {
+        true => Ok(Some(found.iter().map(|(id, _)| *id).collect())),
+        false => Err(Refusal::exists(format!(
+            "a snapshot exists that was not cut together with the others, choose another name: name={}",
+            state.title(*id)
+        ))),
+    }
+}
+
+fn joined(names: &[VolumeName]) -> String {
+    names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(",")
+}

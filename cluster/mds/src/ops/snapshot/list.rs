@@ -1,0 +1,96 @@
+//! Shows snapshots and their clones.
+
+use super::Snapshots;
+use crate::ops::volume::no_such_volume;
+use crate::state::MetaState;
+use crate::state::refusal::Refusal;
+use crate::state::snapshots::{Snapshot, SnapshotId, Stage};
+use spline_types::{VolumeId, VolumeName};
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+
+/// Most rows that one page looks at. Commands wait meanwhile, and with the longest names it still fits into a message.
+const PAGE_ROWS: usize = 2000;
+
+/// A snapshot with the information that is shown to users.
+#[derive(Clone, Debug)]
+pub struct SnapshotInfo {
+    /// Its id.
+    pub id: SnapshotId,
+    /// The name that its volume has, or had last.
+    pub volume: String,
+    /// The stored row.
+    pub row: Snapshot,
+    /// Clones that need it.
+    pub children: u32,
+}
+
+impl SnapshotInfo {
+    /// Completes a row.
+    pub fn of(state: &MetaState, id: SnapshotId, row: &Snapshot) -> Self {
+        let volume = state.owner(id.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
+        Self { id, volume, row: row.clone(), children: state.children(id..=id).count() as u32 }
+    }
+}
+
+impl Snapshots {
+    /// One snapshot.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn get(&self, id: SnapshotId) -> Result<SnapshotInfo, Refusal> {
+        self.context.ledger.read(|state| Ok(SnapshotInfo::of(state, id, state.ready(id)?))).await?
+    }
+
+    /// A page of the snapshots of all volumes, or of those that have or had a name; and `after` for the next page.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn list(
+        &self,
+        volume: Option<&VolumeName>,
+        hidden: bool,
+        after: Option<SnapshotId>,
+    ) -> Result<(Vec<SnapshotInfo>, Option<SnapshotId>), Refusal> {
+        let page = |state: &MetaState| {
+            let rows: Vec<_> = match volume {
+                None => {
+                    state.snapshots((after.map_or(Unbounded, Excluded), Unbounded)).take(PAGE_ROWS).collect()
+                }
+                Some(name) => {
+                    let all = owners(state, name)?.into_iter().flat_map(|id| state.snapshots_of(id));
+                    all.filter(|(id, _)| Some(*id) > after).take(PAGE_ROWS).collect()
+                }
+            };
+            let shown = rows
+                .iter()
+                .filter(|(_, row)| row.stage == Stage::Listed || (hidden && row.stage == Stage::Hidden));
+            Ok((
+                shown.map(|(id, row)| SnapshotInfo::of(state, *id, row)).collect(),
+                rows.get(PAGE_ROWS - 1).map(|(id, _)| *id),
+            ))
+        };
+        self.context.ledger.read(page).await?
+    }
+
+    /// The names of the clones that need a snapshot, or any snapshot of a volume.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn children(&self, name: &VolumeName) -> Result<BTreeSet<VolumeName>, Refusal> {
+        let names = |state: &MetaState| {
+            let layers = match name.snapshot() {
+                Some(_) => vec![state.snapshot_named(name).map(|(id, _)| id..=id)?],
+                None => owners(state, name)?.into_iter().map(SnapshotId::all_of).collect(),
+            };
+            let clones = layers.into_iter().flat_map(|layers| state.children(layers));
+            Ok(clones.filter_map(|id| Some(state.owner(id)?.name.clone())).collect())
+        };
+        self.context.ledger.read(names).await?
+    }
+}
+
+fn owners(state: &MetaState, name: &VolumeName) -> Result<BTreeSet<VolumeId>, Refusal> {
+    state.require_recovered()?;
+    Some(state.owners_named(name)).filter(|owners| !owners.is_empty()).ok_or_else(|| no_such_volume(name))
+}

@@ -1,0 +1,171 @@
+//! Operations on tasks, backups and schedules. Workers do the work; this decides what is to be done, and by whom.
+//!
+//! Called by [`crate::service`]. The rows are in [`crate::state::task_table`]. Must never know: generated types, the keys or the layout of a
+//! backup store.
+//!
+//! Parts: [`worker_registry`] knows the workers, [`work`] serves their calls, and [`relay`] asks stores through them. [`stores`],
+//! [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what restored volumes read. [`background`] is what the leader
+//! does unasked. [`crate::metrics::tasks`] has the metrics.
+
+pub mod background;
+pub mod backups;
+mod pins;
+pub mod relay;
+pub mod restores;
+pub mod schedules;
+pub mod stores;
+pub mod work;
+pub mod worker_registry;
+
+use crate::ops::context::{Context, unix_ms};
+use crate::ops::snapshot::Snapshots;
+use crate::ops::volume::no_such_volume;
+use crate::state::MetaState;
+use crate::state::command::{Answer, Command, Outcome};
+use crate::state::record::Volume;
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{Address, AgendaCommand, Attempt, Location, RowId, Stage, Task, Work};
+use spline_types::VolumeName;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Instant;
+use tokio::sync::Notify;
+
+/// Most characters of a caller's text that are kept in a row or repeated in an answer.
+const TEXT_MAX: usize = 1024;
+
+/// The operations of one term.
+pub struct Tasks {
+    context: Arc<Context>,
+    snapshots: Snapshots,
+    /// Notified when there may be work.
+    news: Notify,
+    /// Held from the choice of a task until it is taken, so that workers do not all try the same.
+    choosing: tokio::sync::Mutex<()>,
+    /// Held from the last look at the other stores until a new one is logged, so that two names for one place do not pass each other.
+    adding: tokio::sync::Mutex<()>,
+    /// The backups that are being deleted.
+    deleting: Mutex<Vec<Weak<Address>>>,
+    /// Workers call another term by now.
+    over: AtomicBool,
+}
+
+impl Tasks {
+    /// Uses the shared context.
+    pub fn new(context: Arc<Context>, snapshots: Snapshots) -> Self {
+        Self {
+            context,
+            snapshots,
+            news: Notify::new(),
+            choosing: Default::default(),
+            adding: Default::default(),
+            deleting: Default::default(),
+            over: AtomicBool::new(false),
+        }
+    }
+
+    /// Has a clone flattened. `None` if the volume has no layer.
+    pub async fn flatten(&self, name: &VolumeName) -> Result<Option<RowId>, Refusal> {
+        self.may_change("a flatten").await?;
+        let volume = self.volume(name).await?;
+        match volume.lineage.layered {
+            true => self.add(AgendaCommand::Start(Work::Flatten(volume.id))).await.map(Some),
+            false => Ok(None),
+        }
+    }
+
+    /// A task with its newest progress.
+    pub async fn get(&self, id: RowId) -> Result<Task, Refusal> {
+        self.context.ledger.read(|state| Ok(self.completed(state, id, state.agenda().task(id)?))).await?
+    }
+
+    /// The open tasks, and perhaps the history, the oldest first.
+    pub async fn list(&self, with_ended: bool) -> Result<Vec<(RowId, Task)>, Refusal> {
+        let all = self.context.ledger.read(|state| {
+            let tasks = state.agenda().ended.iter().filter(|_| with_ended).chain(&state.agenda().open);
+            Vec::from_iter(tasks.map(|(id, task)| (*id, self.completed(state, *id, task))))
+        });
+        let mut all = all.await?;
+        all.sort_by_key(|(id, _)| *id);
+        Ok(all)
+    }
+
+    /// Cancels a task at once. That its worker runs on for a moment does no harm.
+    pub async fn cancel(&self, id: RowId) -> Result<(), Refusal> {
+        self.may_change("a task").await?;
+        self.log(AgendaCommand::Cancel(id)).await?;
+        tracing::info!(task = %id, "task cancelled, or its warning dismissed");
+        Ok(())
+    }
+
+    /// Adds what only soft state has, and why it waits.
+    fn completed(&self, state: &MetaState, id: RowId, task: &Task) -> Task {
+        let (mut task, crew) = (task.clone(), self.context.crew());
+        match task.stage {
+            Stage::Running => {
+                let attempt = Attempt { task: id, number: task.attempt };
+                task.progress = crew.progress(attempt);
+                task.error = crew.stall(attempt).map_or(task.error, str::to_owned);
+            }
+            Stage::Waiting if crew.is_missing(Instant::now()) => {
+                task.error = "no worker runs: start spline-worker".to_owned()
+            }
+            Stage::Waiting => task.error = state.obstacle(&task.work).unwrap_or(task.error),
+            _ => {}
+        }
+        task
+    }
+
+    /// Comes before everything that is logged: at a lower level, an older build must be able to read the log.
+    async fn may_change(&self, what: &str) -> Result<(), Refusal> {
+        self.context.ledger.read(|state| state.require_snapshots(what)).await??;
+        self.context.may_decide().await
+    }
+
+    async fn log(&self, change: AgendaCommand) -> Outcome {
+        let answer = self.context.ledger.propose(Command::Agenda(change.into(), unix_ms())).await?;
+        self.news.notify_waiters();
+        Ok(answer)
+    }
+
+    /// Logs a command that returns a row.
+    async fn add(&self, change: AgendaCommand) -> Result<RowId, Refusal> {
+        match self.log(change).await? {
+            Answer::Row(id) => Ok(id),
+            other => Err(Refusal::internal(format!("unexpected answer: answer={other:?}"))),
+        }
+    }
+
+    async fn volume(&self, name: &VolumeName) -> Result<Volume, Refusal> {
+        if name.snapshot().is_some() {
+            return Err(Refusal::invalid(format!("name a volume, not a snapshot: name={name}")));
+        }
+        self.context
+            .ledger
+            .read(|state| state.volume_named(name).cloned())
+            .await?
+            .ok_or_else(|| no_such_volume(name))
+    }
+
+    async fn store(&self, name: &str) -> Result<Location, Refusal> {
+        self.context.ledger.read(|state| state.agenda().store(name).cloned()).await?
+    }
+
+    async fn writable_store(&self, name: &str) -> Result<Location, Refusal> {
+        let store = self.store(name).await?;
+        store.require_writable().map(|()| store)
+    }
+
+    fn cluster(&self) -> String {
+        self.context.ledger.peek(|state: &MetaState| state.cluster().to_owned())
+    }
+
+    fn is_over(&self) -> bool {
+        self.over.load(Ordering::Relaxed)
+    }
+}
+
+/// A caller's text as one line of limited length.
+pub(crate) fn clipped(text: &str) -> String {
+    text.chars().take(TEXT_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}

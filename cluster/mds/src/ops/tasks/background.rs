@@ -1,0 +1,162 @@
+//! What the leader does unasked: takes tasks from silent workers, runs schedules, and has stores tidied.
+//!
+//! Called by [`crate::Mds`]. All of it follows from rows, so the next leader goes on where this one stops.
+
+use super::Tasks;
+use super::relay::Question;
+use crate::TICK;
+use crate::ops::context::unix_ms;
+use crate::ops::leadership::{Term, Terms};
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{Agenda, AgendaCommand, Chore, Ending, RowId, Stage};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::task::{AbortHandle, JoinSet};
+
+/// Most duties at a time. Each tick begins more, so a thousand schedules of the same hour take some seconds.
+const DUTIES_MAX: usize = 128;
+/// The pause after a duty has failed, most likely for a store that is away.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// Something that may have to wait, and must not hold up the rest.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Duty {
+    /// The chores and expired backups of a store.
+    Tidy(String),
+    /// A schedule.
+    Run(RowId),
+}
+
+/// Does the duties whenever this server leads.
+pub async fn keep(terms: Arc<Terms>) {
+    loop {
+        match terms.current().await {
+            Ok(term) => serve(&terms, &term).await,
+            Err(_) => tokio::time::sleep(TICK).await,
+        }
+        terms.metrics.tasks.clear();
+    }
+}
+
+/// Returns when the term is over, and drops its duties.
+async fn serve(terms: &Terms, term: &Arc<Term>) {
+    let (mut running, mut busy) = (JoinSet::new(), BTreeMap::<Duty, AbortHandle>::new());
+    while terms.last().is_some_and(|last| Arc::ptr_eq(&last, term)) {
+        while running.try_join_next().is_some() {}
+        // Before the rows are read, or a duty that ends in between would be done twice.
+        busy.retain(|_, duty| !duty.is_finished());
+        let due = term
+            .tasks
+            .tick()
+            .await
+            .inspect_err(|refusal| tracing::warn!(%refusal, "could not look after tasks"));
+        for duty in due.unwrap_or_default() {
+            if busy.len() < DUTIES_MAX {
+                busy.entry(duty.clone()).or_insert_with(|| running.spawn(carry_out(Arc::clone(term), duty)));
+            }
+        }
+        tokio::time::sleep(TICK).await;
+    }
+    term.tasks.over.store(true, Ordering::Relaxed);
+}
+
+async fn carry_out(term: Arc<Term>, duty: Duty) {
+    let result = match &duty {
+        Duty::Tidy(store) => term.tasks.tidy(store).await,
+        Duty::Run(schedule) => term.tasks.run_schedule(*schedule).await,
+    };
+    if let Err(refusal) = result {
+        tracing::warn!(?duty, %refusal, "could not tidy a backup store or run a schedule, trying again");
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// The schedules whose expired backups are still to be deleted, with their stores.
+fn unpruned(agenda: &Agenda) -> impl Iterator<Item = (RowId, &String)> {
+    agenda.schedules.iter().filter_map(|(id, row)| row.unpruned.and(Some((*id, row.store.as_ref()?))))
+}
+
+fn has_failed(agenda: &Agenda, backup: &str) -> bool {
+    let mut failed = agenda.ended.values().filter(|task| task.stage == Stage::Failed);
+    failed.any(|task| task.work.backup().is_some_and(|made| made.address.id == backup))
+}
+
+impl Tasks {
+    /// Does what only needs the log, and returns the duties.
+    async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
+        let (context, now) = (&self.context, Instant::now());
+        let workers = context.crew().living(now).count();
+        context.ledger.peek(|state| context.metrics.tasks.set(state.agenda(), workers, unix_ms()));
+        if !self.may_act().await {
+            return Ok(Vec::new());
+        }
+        for attempt in context.ledger.peek(|state| context.crew().silent(state.agenda().attempts(), now)) {
+            let progress = context.crew().progress(attempt);
+            self.finish(attempt, progress, Ending::Silent).await?;
+        }
+        self.keep_up().await?;
+        Ok(context.ledger.peek(|state| {
+            let agenda = state.agenda();
+            let stores = agenda.chores.values().map(|chore| &chore.backup.store);
+            let stores: BTreeSet<_> = stores
+                .chain(unpruned(agenda).map(|(_, store)| store))
+                .filter(|store| workers > 0 && !agenda.is_read_only(store))
+                .collect();
+            stores
+                .into_iter()
+                .cloned()
+                .map(Duty::Tidy)
+                .chain(agenda.due(unix_ms()).into_iter().map(Duty::Run))
+                .collect()
+        }))
+    }
+
+    pub(super) async fn keep_up(&self) -> Result<(), Refusal> {
+        if self.context.ledger.peek(|state| state.needs_upkeep(unix_ms())) {
+            self.log(AgendaCommand::Upkeep).await?;
+        }
+        Ok(())
+    }
+
+    /// Tries everything, because a failure may concern only one volume. Returns the first failure.
+    async fn tidy(&self, store: &str) -> Result<(), Refusal> {
+        let mut needs_sweep = false;
+        let mut result = self.do_chores(store, &mut needs_sweep).await;
+        if needs_sweep {
+            self.sweep_soon(store, false).await;
+        }
+
+        let schedules: Vec<_> = self.context.ledger.peek(|state| {
+            unpruned(state.agenda()).filter(|(_, of)| *of == store).map(|(id, _)| id).collect()
+        });
+        for schedule in schedules {
+            result = result.and(self.prune(schedule).await);
+        }
+        result
+    }
+
+    /// Sets `needs_sweep` if it has deleted the parts of a failed backup, or anything in a full store.
+    pub(super) async fn do_chores(&self, store: &str, needs_sweep: &mut bool) -> Result<(), Refusal> {
+        let mut chores = self.context.ledger.peek(|state| state.agenda().chores.clone());
+        chores.retain(|_, chore| chore.backup.store == store);
+        let mut result = Ok(());
+        for (id, Chore { backup, pin }) in chores {
+            let has_failed =
+                pin.is_none() && self.context.ledger.peek(|state| has_failed(state.agenda(), &backup.id));
+            let question = match pin {
+                Some(user) => Question::Unpin(backup, user),
+                None => Question::Delete(backup),
+            };
+            match self.ask(store, question).await {
+                Ok(reply) => {
+                    self.log(AgendaCommand::Cleared(id)).await?;
+                    *needs_sweep |= has_failed || reply.is_full;
+                }
+                Err(refusal) => result = result.and(Err(refusal)),
+            }
+        }
+        result
+    }
+}

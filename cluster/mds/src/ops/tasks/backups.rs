@@ -1,0 +1,178 @@
+//! Orders, deletes and checks backups.
+
+use super::Tasks;
+use super::relay::{Question, random_id};
+use crate::ops::snapshot::Origin;
+use crate::state::MetaState;
+use crate::state::refusal::Refusal;
+use crate::state::snapshots::SnapshotId;
+use crate::state::task_table::{Address, AgendaCommand, Backup, RowId, Wish, Work};
+use spline_types::{SnapshotName, VolumeName};
+
+/// A request for a backup.
+pub struct Wanted {
+    /// A volume or a snapshot.
+    pub source: VolumeName,
+    /// Empty: the only one.
+    pub store: String,
+    /// Makes the request repeatable.
+    pub name: Option<SnapshotName>,
+    /// Build on no earlier backup.
+    pub full: bool,
+}
+
+/// The backup that fulfils it.
+pub struct Ordered {
+    /// Where it lies.
+    pub address: Address,
+    /// `None` if it was complete before.
+    pub task: Option<RowId>,
+    /// An earlier request has ordered it.
+    pub existed: bool,
+}
+
+impl Tasks {
+    /// Orders a backup, unless the same is under way or in the store. Returns after the cut.
+    pub async fn back_up(&self, Wanted { source, store, name, full }: &Wanted) -> Result<Ordered, Refusal> {
+        self.may_change("a backup").await?;
+        let store = &self.writable_store(store).await?.name;
+        let named =
+            |state: &MetaState| source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose();
+        let snapshot: Result<_, Refusal> = self.context.ledger.read(named).await?;
+        let snapshot = snapshot?;
+        let volume = match snapshot {
+            Some(snapshot) => snapshot.volume,
+            None => self.volume(source).await?.id,
+        };
+        // Who asks for a full backup does not trust the one that exists.
+        let era = snapshot.map(|snapshot| snapshot.era).filter(|_| !full || name.is_some());
+        let wish = Wish { store, volume, era, name: name.as_ref().map(SnapshotName::as_str) };
+        let seen = self.context.ledger.read(|state| state.agenda().last()).await?;
+        if let Some(ordered) = self.ordered_before(&wish, seen).await? {
+            return Ok(ordered);
+        }
+        let snapshot = match snapshot {
+            Some(snapshot) => snapshot,
+            None => self.cut_hidden(source).await?,
+        };
+        let backup = Backup { full: *full, ..self.new_backup(snapshot, store, wish.name)? };
+        let own = backup.address.clone();
+        let task = self
+            .add(AgendaCommand::BackUp { backup, by_era: era.is_some(), by_name: name.is_some(), seen })
+            .await?;
+        let ordered = self.ordered_by(task).await?;
+        tracing::info!(%source, store, backup = ordered.address.id, %task, "backup ordered");
+        Ok(Ordered { existed: ordered.address != own, ..ordered })
+    }
+
+    async fn ordered_before(&self, wish: &Wish<'_>, seen: RowId) -> Result<Option<Ordered>, Refusal> {
+        if wish.era.is_none() && wish.name.is_none() {
+            return Ok(None);
+        }
+        if let Some(task) = self.context.ledger.read(|state| state.agenda().fulfilling(wish, seen)).await?? {
+            return self.ordered_by(task).await.map(Some);
+        }
+        for backup in self.backups_of(wish.store, wish.volume).await?.into_iter().rev() {
+            if backup.is_sound() && wish.is_met_by(backup.era, &backup.name)? {
+                return Ok(Some(Ordered { address: backup.address, task: None, existed: true }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn ordered_by(&self, task: RowId) -> Result<Ordered, Refusal> {
+        match self.get(task).await?.work {
+            Work::Backup(backup) => Ok(Ordered { address: backup.address, task: Some(task), existed: true }),
+            _ => Err(Refusal::internal(format!("the task makes no backup: task={task}"))),
+        }
+    }
+
+    pub(super) async fn cut_hidden(&self, volume: &VolumeName) -> Result<SnapshotId, Refusal> {
+        let cut = self.snapshots.cut(std::slice::from_ref(volume), Origin::Hidden, false).await?;
+        cut.ids
+            .first()
+            .copied()
+            .ok_or_else(|| Refusal::internal(format!("the cut has no snapshot: name={volume}")))
+    }
+
+    pub(super) fn new_backup(
+        &self,
+        snapshot: SnapshotId,
+        store: &str,
+        name: Option<&str>,
+    ) -> Result<Backup, Refusal> {
+        let address = Address {
+            store: store.to_owned(),
+            cluster: self.cluster(),
+            volume: snapshot.volume,
+            id: random_id(),
+        };
+        self.context.ledger.peek(|state| {
+            let row = state.ready(snapshot)?;
+            let name = name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
+            let volume =
+                state.owner(snapshot.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
+            Ok(Backup {
+                address,
+                era: snapshot.era,
+                cut_ms: row.created_ms,
+                volume,
+                name,
+                scheduled: false,
+                full: false,
+            })
+        })
+    }
+
+    /// Deletes a backup. Volumes that were restored from it read on. Returns whether it was there.
+    pub async fn delete_backup(&self, store: &str, id: &str) -> Result<bool, Refusal> {
+        self.may_change("a backup").await?;
+        let mut copies = self.find(store, id, |_| false).await?;
+        copies.retain(|copy| !copy.deleted);
+        let backup = match &copies[..] {
+            [] => return Ok(false),
+            [only] => only,
+            [one, other, ..] => {
+                return Err(Refusal::precondition(format!(
+                    "several stores have this backup, name one with --store: backup={id} stores={},{}",
+                    one.address.store, other.address.store
+                )));
+            }
+        };
+        let Address { store, cluster, .. } = &backup.address;
+        let is_full = self.ask(store, Question::Delete(backup.address.clone())).await?.is_full;
+        tracing::info!(backup = id, store, "backup deleted");
+
+        if is_full || self.context.ledger.peek(|state| state.agenda().has_failed_backup(store)) {
+            self.sweep_soon(store, *cluster != self.cluster()).await;
+        }
+        Ok(true)
+    }
+
+    /// Orders a sweep, because the space may be needed before the daily one.
+    pub(super) async fn sweep_soon(&self, store: &str, all_clusters: bool) {
+        let sweep = Work::Sweep { store: store.to_owned(), all_clusters };
+        if let Err(refusal) = self.log(AgendaCommand::Start(sweep)).await {
+            tracing::warn!(store, %refusal, "could not order a sweep, the daily one will free the space");
+        }
+    }
+
+    /// Has a share of the objects of one backup read, or with an empty id of all.
+    pub async fn verify(&self, store: &str, id: &str, percent: u32) -> Result<RowId, Refusal> {
+        if !(1..=100).contains(&percent) {
+            return Err(Refusal::invalid(format!("the part must be from 1% to 100%: part={percent}%")));
+        }
+        self.may_change("a backup").await?;
+        let only = if id.is_empty() { None } else { Some(self.existing(store, id).await?.address) };
+        let store = self.store(only.as_ref().map_or(store, |backup| &backup.store)).await?.name;
+        self.add(AgendaCommand::Start(Work::Verify { store, only, percent })).await
+    }
+
+    /// Has a store swept now.
+    pub async fn sweep(&self, store: &str, all_clusters: bool) -> Result<RowId, Refusal> {
+        self.may_change("a backup store").await?;
+        let store = self.writable_store(store).await?.name;
+        self.clear_up(&store).await?;
+        self.add(AgendaCommand::Start(Work::Sweep { store, all_clusters })).await
+    }
+}

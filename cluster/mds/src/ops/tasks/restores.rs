@@ -1,0 +1,187 @@
+//! Restores a backup of any cluster as a clone: logs a pin, has it written to the store, and only then makes the volume.
+
+use super::Tasks;
+use super::relay::{Listed, Question, Reply, random_id};
+use crate::ops::context::unix_ms;
+use crate::ops::volume::{check_count, check_name, check_size};
+use crate::state::MetaState;
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::state::snapshots::{Layer, NewClone, SegmentSet, SnapshotId, Source};
+use crate::state::task_table::{AgendaCommand, RowId};
+use spline_types::limits::SEGMENT_BYTES;
+use spline_types::{BlockSize, Level, OnUnavailable, VolumeName};
+
+/// A volume that was made from a backup.
+pub struct Restored {
+    /// An earlier call has made it.
+    pub existed: bool,
+    /// The store took no pin.
+    pub unpinned: bool,
+    /// The backup needs archived objects. They may have been made readable for a while.
+    pub archived: bool,
+    /// The task that flattens it.
+    pub task: Option<RowId>,
+}
+
+impl Tasks {
+    /// Makes the volume `name` from a backup.
+    ///
+    /// # Errors
+    /// `Exists` if the name belongs to another volume; `NotFound` if the backup is deleted before it is pinned.
+    pub async fn restore(
+        &self,
+        store: &str,
+        id: &str,
+        name: &VolumeName,
+        size: Option<u64>,
+        lazy: bool,
+    ) -> Result<Restored, Refusal> {
+        check_name(name)?;
+        self.may_change("a restore").await?;
+        let mut existed = self.is_restored(id, name, size).await?;
+        let (mut unpinned, mut archived) = (false, false);
+        if !existed {
+            self.context.ledger.peek(check_count)?;
+            let backup = self.existing(store, id).await?;
+            if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
+                return Err(Refusal::precondition(format!(
+                    "the backup is damaged; restore another one, or add --lazy to read what is left: backup={id} objects={}",
+                    backup.damaged_objects
+                )));
+            }
+            match self.pin_and_clone(&backup, new_clone(&backup, name, size)?, lazy).await {
+                Ok(has_no_pin) => {
+                    (unpinned, archived) = (has_no_pin, backup.archived);
+                    tracing::info!(%name, backup = id, lazy, unpinned, "volume restored");
+                }
+                Err(refusal)
+                    if refusal.kind == RefusalKind::Exists && self.is_restored(id, name, size).await? =>
+                {
+                    existed = true
+                }
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Ok(Restored {
+            existed,
+            unpinned,
+            archived,
+            task: if lazy { None } else { self.flatten(name).await? },
+        })
+    }
+
+    /// Refuses if an earlier restore has made this volume, and it may have other content by now.
+    pub async fn require_unused(&self, id: &str, name: &VolumeName) -> Result<(), Refusal> {
+        let is_used = |state: &MetaState| {
+            state.volume_named(name).is_some_and(|volume| {
+                volume.run.is_some()
+                    && matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id)
+            })
+        };
+        match self.context.ledger.read(is_used).await? {
+            false => Ok(()),
+            true => Err(Refusal::exists(format!(
+                "the volume exists, and has been opened since it was restored from this backup, so nothing was restored; choose another \
+                 name, or delete the volume first: name={name} backup={id}"
+            ))),
+        }
+    }
+
+    async fn is_restored(&self, id: &str, name: &VolumeName, size: Option<u64>) -> Result<bool, Refusal> {
+        let Some(volume) = self.context.ledger.read(|state| state.volume_named(name).cloned()).await? else {
+            return Ok(false);
+        };
+        match volume.lineage.source {
+            Some(Source::Backup(source)) if source == id && size.is_none_or(|size| size == volume.size) => {
+                Ok(true)
+            }
+            _ => Err(Refusal::exists(format!(
+                "a volume of this name exists, with another source or size; choose another name: name={name}"
+            ))),
+        }
+    }
+
+    /// Returns whether the store took no pin.
+    async fn pin_and_clone(
+        &self,
+        Listed { address, size, .. }: &Listed,
+        mut clone: NewClone,
+        lazy: bool,
+    ) -> Result<bool, Refusal> {
+        // The cluster's id tells whose pin it is, should it be left behind.
+        let user = format!("{:.40}.{}", self.cluster(), random_id());
+        let pin = self.add(AgendaCommand::Pin(address.clone(), user.clone())).await?;
+        let may_be_deleted = self.is_being_deleted(address);
+        let made = async {
+            // A leader of level 3 would delete a backup that has no pin.
+            let question =
+                match self.context.ledger.peek(MetaState::level) >= Level::WORKERS && !may_be_deleted {
+                    true => Question::PinIfWritable(address.clone(), user),
+                    false => Question::Pin(address.clone(), user),
+                };
+            let Reply { segments, unwritable, .. } = self.ask(&address.store, question).await?;
+            clone.layer.segments =
+                segments.into_iter().filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size).collect();
+            clone.places = self.snapshots.place(&clone.layer.segments)?;
+            self.log(AgendaCommand::Restore { pin, clone, lazy }).await.map(|_| !unwritable.is_empty())
+        };
+        let made = made.await;
+        if made.is_err() {
+            // If this fails too, or the call is dropped, the upkeep releases it.
+            let _ = self.log(AgendaCommand::Release(pin)).await;
+        }
+        made
+    }
+
+    /// Removes a pin that was left behind. Returns whether it was there.
+    ///
+    /// # Errors
+    /// In use, if it is one that this cluster needs.
+    pub async fn remove_pin(&self, store: &str, id: &str, user: &str) -> Result<bool, Refusal> {
+        self.may_change("a backup").await?;
+        let is_needed = |state: &MetaState| {
+            state.agenda().pins.values().any(|pin| pin.user == user)
+                // A running backup pins its base under a name that has its own id.
+                || state.agenda().backups().any(|(_, backup)| user.contains(&backup.address.id))
+        };
+        if self.context.ledger.read(is_needed).await? {
+            return Err(Refusal::in_use(format!(
+                "a restored volume or a running backup of this cluster needs the pin, which then goes by itself: pin={user:.64}"
+            )));
+        }
+        let has_pin = |backup: &Listed| backup.pins.iter().any(|pin| pin == user);
+        let found = self.find(store, id, has_pin).await?.into_iter().find(has_pin);
+        let Some(Listed { address, .. }) = found else { return Ok(false) };
+        self.ask(&address.store, Question::Unpin(address.clone(), user.to_owned())).await?;
+        tracing::info!(backup = id, pin = user, "pin removed");
+        Ok(true)
+    }
+}
+
+/// The clone over a backup, still without segments.
+fn new_clone(backup: &Listed, name: &VolumeName, size: Option<u64>) -> Result<NewClone, Refusal> {
+    let id = backup.address.id.clone();
+    let Some(block_size) = BlockSize::from_bytes(backup.block_size) else {
+        return Err(Refusal::precondition(format!(
+            "the description of the backup is damaged, restore another one: backup={id}"
+        )));
+    };
+    let size = size.unwrap_or(backup.size);
+    check_size(size, block_size)?;
+    let layer = Layer {
+        id: SnapshotId::new(0, 0),
+        size: backup.size,
+        segments: SegmentSet::default(),
+        is_backup: true,
+    };
+    Ok(NewClone {
+        name: name.clone(),
+        size,
+        block_size,
+        on_unavailable: OnUnavailable::Wait,
+        source: Source::Backup(id),
+        layer,
+        places: Vec::new(),
+        now_ms: unix_ms(),
+    })
+}

@@ -1,0 +1,186 @@
+//! Sets and runs schedules. Old snapshots and backups go only after a new one is complete, and only those that a schedule has made.
+
+use super::Tasks;
+use super::relay::{Listed, Question};
+use crate::ops::audit;
+use crate::ops::context::unix_ms;
+use crate::ops::snapshot::Origin;
+use crate::state::MetaState;
+use crate::state::refusal::Refusal;
+use crate::state::schedule_rule::{Rule, name_at};
+use crate::state::task_table::{Address, AgendaCommand, Backup, RowId, Schedule, Work};
+use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
+use spline_types::{Era, VolumeName};
+
+/// A schedule as people see it.
+pub struct ShownSchedule {
+    /// The name of its volume.
+    pub volume: VolumeName,
+    /// Its row.
+    pub row: Schedule,
+    /// It is from before a restore of the metadata.
+    pub is_stale: bool,
+    id: RowId,
+}
+
+impl ShownSchedule {
+    fn of(state: &MetaState, id: RowId, row: &Schedule) -> Option<Self> {
+        let volume = state.volume(row.volume)?.name.clone();
+        Some(Self { volume, row: row.clone(), is_stale: state.is_stale_schedule(id), id })
+    }
+}
+
+impl Tasks {
+    /// Sets a volume's schedule for backups to `store`, or without one for snapshots. An empty name means the only store.
+    pub async fn schedule(
+        &self,
+        name: &VolumeName,
+        store: Option<&str>,
+        rule: Rule,
+    ) -> Result<Option<ShownSchedule>, Refusal> {
+        let rule = rule.with_known_zone().map_err(Refusal::invalid)?;
+        // The new one is made before an old one goes.
+        let limit = if store.is_some() { VOLUME_BACKUPS_MAX } else { VOLUME_SNAPSHOTS_MAX } - 1;
+        if rule.most_kept() > limit {
+            return Err(Refusal::invalid(format!(
+                "a volume can not have so many, keep fewer: kept={} limit={limit}",
+                rule.most_kept()
+            )));
+        }
+        self.may_change("a schedule").await?;
+        let volume = self.volume(name).await?.id;
+        let store = match store {
+            Some(store) => Some(self.writable_store(store).await?.name),
+            None => snapshot_name(name).map(|_| None)?,
+        };
+
+        let ledger = &self.context.ledger;
+        let find = |state: &MetaState| {
+            let (id, row) = state.agenda().schedule_of(volume, store.as_deref())?;
+            ShownSchedule::of(state, id, row)
+        };
+        let command =
+            ledger.peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
+        // Only a new row is not stale.
+        if let Some(stale) = ledger.read(find).await?.filter(|old| old.is_stale) {
+            self.log(AgendaCommand::Unschedule(vec![stale.id])).await?;
+        }
+        self.log(command).await?;
+        tracing::info!(%name, store, %rule, "schedule set");
+        ledger.read(find).await
+    }
+
+    /// Removes such a schedule. An empty name means all stores.
+    pub async fn unschedule(&self, name: &VolumeName, store: Option<&str>) -> Result<(), Refusal> {
+        self.may_change("a schedule").await?;
+        let mut meant = self.schedules(Some(name), store.is_some()).await?;
+        if let Some(store) = store.filter(|store| !store.is_empty()) {
+            let store = Some(self.store(store).await?.name);
+            meant.retain(|schedule| schedule.row.store == store);
+        }
+        self.log(AgendaCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect())).await?;
+        tracing::info!(%name, store, "schedule turned off");
+        Ok(())
+    }
+
+    /// The schedules for backups, or else for snapshots, by the names of their volumes.
+    pub async fn schedules(
+        &self,
+        only: Option<&VolumeName>,
+        backups: bool,
+    ) -> Result<Vec<ShownSchedule>, Refusal> {
+        let only = match only {
+            Some(name) => Some(self.volume(name).await?.id),
+            None => None,
+        };
+        let all = self.context.ledger.read(|state| {
+            (state.agenda().schedules.iter())
+                .filter(|(_, row)| {
+                    row.store.is_some() == backups && only.is_none_or(|only| only == row.volume)
+                })
+                .filter_map(|(id, row)| ShownSchedule::of(state, *id, row))
+                .collect::<Vec<_>>()
+        });
+        let mut all = all.await?;
+        all.sort_by(|a, b| a.volume.cmp(&b.volume));
+        Ok(all)
+    }
+
+    /// Runs a schedule that is due. If the leader changes before that is logged, it runs once more.
+    pub(super) async fn run_schedule(&self, id: RowId) -> Result<(), Refusal> {
+        let look = |state: &MetaState| {
+            let schedule = state.agenda().schedules.get(&id)?;
+            Some((state.volume(schedule.volume)?.name.clone(), schedule.store.clone()))
+        };
+        let Some((name, store)) = self.context.ledger.read(look).await? else { return Ok(()) };
+        let (kind, result) = match store {
+            Some(store) => ("backup", self.scheduled_backup(&name, &store).await),
+            None => ("snapshot", self.scheduled_snapshot(&name).await),
+        };
+        self.context.metrics.tasks.schedule_ran(kind, result.is_ok());
+
+        let error = result.err().map(|refusal| refusal.message);
+        match self.context.ledger.read(|state| state.run_command(id, error.clone(), unix_ms())).await? {
+            Some(command) => self.log(command).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
+        let names = [snapshot_name(volume)?];
+        let cut = self.snapshots.cut(&names, Origin::Schedule, false);
+        audit::scheduled(&self.context, "snapshot.create", &[("name", names[0].as_str())], cut)
+            .await
+            .map(drop)
+    }
+
+    async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
+        let start = async {
+            self.writable_store(store).await?;
+            let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
+            self.log(AgendaCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
+        };
+        let details = [("source", volume.as_str()), ("store", store)];
+        audit::scheduled(&self.context, "backup.create", &details, start).await.map(drop)
+    }
+
+    /// Deletes the backups that a schedule does not keep, if it has made a new one.
+    pub(super) async fn prune(&self, id: RowId) -> Result<(), Refusal> {
+        let row = || self.context.ledger.read(|state| state.agenda().schedules.get(&id).cloned());
+        let Some(Schedule { volume, store: Some(store), unpruned: Some(task), .. }) = row().await? else {
+            return Ok(());
+        };
+        let deleted = async {
+            let backups = self.backups_of(&store, volume).await?;
+            // The rule may have changed while the store was asked.
+            let from = self.context.ledger.peek(|state| state.deletable_from(id));
+            for backup in row().await?.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
+                let (details, delete) =
+                    ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
+                audit::scheduled(&self.context, "backup.delete", &details, self.ask(&store, delete)).await?;
+                tracing::info!(backup = backup.id, store, "backup expired");
+            }
+            Ok::<_, Refusal>(task)
+        };
+        let deleted = deleted.await;
+        let told = deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
+        self.log(AgendaCommand::Pruned(id, told)).await.and(deleted).map(drop)
+    }
+}
+
+fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
+    format!("{volume}@{}", name_at(unix_ms())).parse().map_err(|_| {
+        Refusal::invalid(format!(
+            "the volume's name leaves no room for that of a snapshot, shorten it: name={volume}"
+        ))
+    })
+}
+
+/// A damaged or archived backup expires like any other, but takes the place of no sound one.
+fn expired<'a>(rule: &Rule, backups: &'a [Listed], from: Era) -> Vec<&'a Address> {
+    let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
+    let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));
+    let sound = rule.expired(scheduled().filter(|(_, backup)| backup.is_sound()).collect());
+    let damaged = rule.expired(scheduled().collect()).into_iter().filter(|backup| !backup.is_sound());
+    damaged.chain(sound).map(|backup| &backup.address).collect()
+}

@@ -1,0 +1,167 @@
+//! Adds, tests and removes backup stores.
+
+use super::relay::{Question, Reply};
+use super::{TEXT_MAX, Tasks};
+use crate::state::MetaState;
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{AgendaCommand, Location};
+use spline_types::Level;
+use std::time::Duration;
+
+/// Longest name of a store, bytes. It is a key in the configuration of workers.
+const NAME_MAX: usize = 64;
+/// How long the removal of a store waits for its chores. The store may be gone for good.
+const LAST_CHORES_LIMIT: Duration = Duration::from_secs(5);
+/// A test is repeated if other stores have come meanwhile, but not for ever.
+const TESTS_MAX: usize = 8;
+
+/// A store that has passed its test.
+pub struct Added {
+    /// It was there before.
+    pub existed: bool,
+    /// Nothing is written to it.
+    pub read_only: bool,
+    /// What the operator should know about it.
+    pub warnings: Vec<String>,
+}
+
+impl Tasks {
+    /// Has a worker test a store, and adds it. A known one is tested too: it may be another disk by now, or have other rights.
+    pub async fn add_store(&self, mut store: Location) -> Result<Added, Refusal> {
+        check_store(&store)?;
+        for text in [&mut store.url, &mut store.endpoint] {
+            text.truncate(text.trim_end_matches('/').len().max(1));
+        }
+        self.may_change("a backup store").await?;
+        if let Some(what) = novelty(&store) {
+            self.require_workers_level(what)?;
+        }
+
+        let stores = || {
+            self.context.ledger.read(|state| {
+                state.agenda().has_store(&store)?;
+                Ok::<Vec<_>, Refusal>(state.agenda().stores().map(|row| row.location.clone()).collect())
+            })
+        };
+        for _ in 0..TESTS_MAX {
+            let known = stores().await??;
+            let added = self.test_store(&store, &known).await?;
+
+            let _turn = self.adding.lock().await;
+            if stores().await??.iter().all(|row| known.contains(row)) {
+                let Added { existed, read_only, .. } = added;
+                self.log(AgendaCommand::AddStore(Location { read_only, ..store.clone() })).await?;
+                tracing::info!(name = store.name, url = store.url, read_only, existed, "backup store added");
+                return Ok(added);
+            }
+        }
+        Err(Refusal::precondition(format!(
+            "other stores were added during each test of this store, try again: name={}",
+            store.name
+        )))
+    }
+
+    async fn test_store(&self, store: &Location, known: &[Location]) -> Result<Added, Refusal> {
+        let before = known.iter().find(|row| row.name == store.name);
+        let others = || known.iter().filter(|row| row.name != store.name);
+        let Reply { mut warnings, unwritable, same_as, is_new, .. } =
+            self.ask_at(store.clone(), Question::Test(others().cloned().collect())).await?;
+
+        if let Some(Location { name, url, .. }) = others().find(|other| other.name == same_as) {
+            let text = format!(
+                "this place is a backup store under another name, use or remove that one; a schedule for one name would delete the \
+                 backups of the other: name={name} url={url}"
+            );
+            // An older build may have taken both names. A swapped disk must still be accepted then.
+            match before.is_some_and(|before| !before.read_only) {
+                true => warnings.push(text),
+                false => return Err(Refusal::exists(text)),
+            }
+        }
+
+        if !unwritable.is_empty() {
+            self.require_workers_level(&format!("{unwritable}; a read-only store"))?;
+            warnings.push(format!("the store can only be read; if that is not meant, correct it and add the store again: {unwritable}"));
+        }
+        if is_new && before.is_some() {
+            warnings.push(
+                "the store is empty; that is right for a new disk, but if you expect backups in it, check what is mounted".to_owned(),
+            );
+        }
+        let read_only = store.read_only || !unwritable.is_empty();
+        if !read_only && before.is_some_and(|before| before.read_only) {
+            warnings.push("damage was not marked while the store was read-only; run `spline backup verify` before the next backup".to_owned());
+        }
+        Ok(Added { existed: before.is_some(), read_only, warnings })
+    }
+
+    /// Until then, workers may run that do not know `what`.
+    fn require_workers_level(&self, what: &str) -> Result<(), Refusal> {
+        match self.context.ledger.peek(MetaState::level) {
+            level if level >= Level::WORKERS => Ok(()),
+            level => Err(Refusal::precondition(format!(
+                "{what} needs a newer level of the cluster: when all servers, gateways and workers run this build, run `spline cluster \
+                 upgrade`, then try again: level={level} needed={}",
+                Level::WORKERS
+            ))),
+        }
+    }
+
+    /// Forgets a store. Returns whether it was there.
+    pub async fn remove_store(&self, name: &str) -> Result<bool, Refusal> {
+        check_store_name(name)?;
+        self.may_change("a backup store").await?;
+        if self.context.ledger.read(|state| state.agenda().store(name).is_err()).await? {
+            return Ok(false);
+        }
+        let is_clean = self.clear_up(name).await?;
+        self.log(AgendaCommand::RemoveStore(name.to_owned())).await?;
+        tracing::info!(name, pins_or_parts_left = !is_clean, "backup store removed");
+        Ok(true)
+    }
+
+    /// Removes the pins and unfinished backups that are due to go, without waiting for the next tick. Returns whether that succeeded.
+    pub(super) async fn clear_up(&self, store: &str) -> Result<bool, Refusal> {
+        self.keep_up().await?;
+        Ok(matches!(
+            tokio::time::timeout(LAST_CHORES_LIMIT, self.do_chores(store, &mut false)).await,
+            Ok(Ok(()))
+        ))
+    }
+}
+
+/// What a store has that workers of level 3 can not handle.
+fn novelty(Location { url, endpoint, read_only, .. }: &Location) -> Option<&'static str> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
+    if *read_only {
+        Some("a read-only store")
+    } else if endpoint.split_once("://").is_some_and(|(_, rest)| rest.contains('/')) {
+        Some("an endpoint with a path")
+    } else if url.strip_prefix("s3://").is_some_and(|path| !path.chars().all(is_plain)) {
+        Some("a prefix with other characters than letters, digits, '.', '_' and '-'")
+    } else {
+        None
+    }
+}
+
+fn check_store_name(name: &str) -> Result<(), Refusal> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    match (1..=NAME_MAX).contains(&name.len()) && name.chars().all(allowed) {
+        true => Ok(()),
+        false => Err(Refusal::invalid(format!(
+            "not a name for a backup store: value={:?}; use 1 to {NAME_MAX} letters, digits, '_' and '-'",
+            super::clipped(name)
+        ))),
+    }
+}
+
+/// Checks what concerns the row. The worker judges the rest.
+fn check_store(Location { name, url, endpoint, region, .. }: &Location) -> Result<(), Refusal> {
+    check_store_name(name)?;
+    match [url, endpoint, region].into_iter().all(|text| *text == super::clipped(text)) {
+        true => Ok(()),
+        false => Err(Refusal::invalid(format!(
+            "place, endpoint and region must be one short line each: name={name} max={TEXT_MAX}"
+        ))),
+    }
+}

@@ -1,0 +1,160 @@
+//! The calls of workers: one long poll carries progress one way, and tasks, questions and "stop" the other.
+
+use super::Tasks;
+use super::relay::Question;
+use super::worker_registry::{Stalls, Worker};
+use crate::ops::context::unix_ms;
+use crate::state::MetaState;
+use crate::state::command::Answer;
+use crate::state::refusal::{Refusal, RefusalKind};
+use crate::state::task_table::{AgendaCommand, Attempt, Ending, Location, Progress};
+use spline_types::Level;
+use std::time::{Duration, Instant};
+
+/// How long a poll waits for work. The next one brings new progress.
+const POLL: Duration = Duration::from_secs(1);
+
+/// What a worker tells with each poll.
+pub struct Report {
+    /// Who it is.
+    pub worker: Worker,
+    /// Its attempts.
+    pub running: Vec<(Attempt, Progress)>,
+    /// Its questions.
+    pub answering: Vec<u64>,
+    /// What it waits for.
+    pub stalls: Stalls,
+    /// How many more tasks it takes.
+    pub room: u32,
+    /// It ends.
+    pub leaving: bool,
+}
+
+/// What it is told.
+#[derive(Default)]
+pub struct Orders {
+    /// One task with each poll, so that workers take turns.
+    pub begin: Option<Attempt>,
+    /// Attempts that can not end their tasks any more.
+    pub stop: Vec<Attempt>,
+    /// Questions, with their ids and stores.
+    pub questions: Vec<(u64, Location, Question)>,
+}
+
+impl Tasks {
+    /// Takes a report, and waits a while for orders.
+    ///
+    /// # Errors
+    /// `Precondition` for a worker that is too old, or one too many.
+    pub async fn poll(&self, report: &Report) -> Result<Orders, Refusal> {
+        let Report { worker, running, answering, .. } = report;
+        self.context.is_newest()?;
+        worker
+            .newest_level
+            .is_enough_for(self.context.ledger.peek(MetaState::level))
+            .map_err(Refusal::precondition)?;
+        if report.leaving {
+            self.context.crew().leave(worker.id);
+            for (attempt, progress) in running {
+                self.finish(*attempt, *progress, Ending::Left).await?;
+            }
+            return Ok(Orders::default());
+        }
+        let now = Instant::now();
+        {
+            let mut crew = self.context.crew();
+            crew.hear(worker, answering, now)?;
+            crew.hear_stalls(worker.id, report.stalls.clone());
+        }
+        for (attempt, progress) in running.iter().filter(|(attempt, _)| self.counts(*attempt)) {
+            self.context.crew().advance(*attempt, *progress, now);
+        }
+        while now.elapsed() < POLL && self.context.crew().has(worker.id) {
+            let news = self.news.notified();
+            let begin = if report.room > 0 { self.take(report).await? } else { None };
+            let stop: Vec<_> = running
+                .iter()
+                .map(|(attempt, _)| *attempt)
+                .filter(|attempt| !self.counts(*attempt))
+                .collect();
+            let questions = self.context.crew().hand_out(worker.id, Instant::now());
+            if begin.is_some() || !stop.is_empty() || !questions.is_empty() {
+                return Ok(Orders { begin, stop, questions });
+            }
+            // Either way, the loop's condition decides.
+            let _ = tokio::time::timeout_at((now + POLL).into(), news).await;
+        }
+        Ok(Orders::default())
+    }
+
+    fn counts(&self, attempt: Attempt) -> bool {
+        self.context.ledger.peek(|state| state.agenda().attempted(attempt).is_some())
+    }
+
+    async fn take(&self, report: &Report) -> Result<Option<Attempt>, Refusal> {
+        if !self.may_act().await {
+            return Ok(None);
+        }
+        let _turn = self.choosing.lock().await;
+        let next = |state: &MetaState| match barred_store(state, report) {
+            Some(store) => state.next_attempt_without(store, unix_ms()),
+            None => state.next_attempt(unix_ms()),
+        };
+        let Some(attempt) = self.context.ledger.peek(next) else {
+            return Ok(None);
+        };
+        match self.log(AgendaCommand::Take(attempt, report.worker.address.to_string())).await {
+            Err(refusal) if refusal.kind == RefusalKind::Conflict => Ok(None),
+            taken => taken.map(|_| Some(attempt)),
+        }
+    }
+
+    /// Like `may_change`, but does not wait long for chunkservers: workers must go on calling, or guests could not find them.
+    pub(super) async fn may_act(&self) -> bool {
+        matches!(tokio::time::timeout(POLL, self.may_change("a task")).await, Ok(Ok(())))
+    }
+
+    /// Ends an attempt. Does nothing unless it is the newest.
+    pub async fn finish(
+        &self,
+        attempt: Attempt,
+        progress: Progress,
+        mut ending: Ending,
+    ) -> Result<(), Refusal> {
+        if !self.counts(attempt) {
+            return Ok(());
+        }
+        self.may_change("a task").await?;
+        if let Ending::Done(findings) = &mut ending
+            && self.context.ledger.peek(MetaState::format_level) < Level::WORKERS
+        {
+            // The older format has no field for them, and they must not pass without a word.
+            findings.damaged_objects =
+                findings.damaged_objects.saturating_add(std::mem::take(&mut findings.archived_objects));
+        }
+
+        let how = ending.name();
+        if let Answer::Row(id) = self.log(AgendaCommand::End(attempt, progress, ending)).await? {
+            let task = self.context.ledger.peek(|state| state.agenda().task(id).cloned())?;
+            let (kind, target, state) = (task.work.kind(), task.target, task.stage.name());
+            self.context.metrics.tasks.attempt_ended(kind, how);
+            match task.error.as_str() {
+                "" => tracing::info!(task = %id, kind, target, state, "attempt ended"),
+                error => tracing::warn!(task = %id, kind, target, state, error, "attempt failed"),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The store that has all other places of a worker. It does not get the last one: it may hang, or crawl for days.
+fn barred_store<'a>(state: &'a MetaState, report: &Report) -> Option<&'a str> {
+    if report.room > 1 {
+        return None;
+    }
+    let store_of = state.store_finder();
+    let tasks = report.running.iter().filter_map(|(attempt, _)| state.agenda().attempted(*attempt));
+    let mut stores = tasks.map(|task| store_of(&task.work));
+    let first = stores.next()??;
+    stores.all(|store| store == Some(first)).then_some(first)
+}

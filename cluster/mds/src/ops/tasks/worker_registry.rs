@@ -1,0 +1,294 @@
+//! What the leader knows of workers: who lives, how far their attempts are, and the questions that wait for them.
+//!
+//! Soft state of one term; callers pass the time. Its lock is taken last. Must never know: the log, generated types.
+
+use super::relay::{Question, Reply};
+use crate::state::refusal::Refusal;
+use crate::state::task_table::{Attempt, Location, Progress};
+use spline_types::ChunkserverId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// Workers call each second. After this much silence one counts as dead, and its tasks go to others.
+pub(super) const SILENCE: Duration = Duration::from_secs(10);
+/// A question goes to another worker sooner: somebody waits, and little is lost if both answer.
+pub(super) const QUESTION_SILENCE: Duration = Duration::from_secs(3);
+/// Every gateway that reads a backup is told of all workers.
+const WORKERS_MAX: u32 = 256;
+/// Each question holds a call open, and may be answered with a long list.
+const QUESTIONS_MAX: usize = 1024;
+/// Most of them for one store, which may hang.
+const QUESTIONS_PER_STORE: usize = 256;
+/// Most questions for one store that one worker has at a time, so that many callers do not flood it.
+const QUESTIONS_PER_WORKER: usize = 32;
+
+/// A process that carries out tasks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Worker {
+    /// Random, new with each start.
+    pub id: u64,
+    /// Where it serves reads of backups.
+    pub address: SocketAddr,
+    /// Its build.
+    pub version: String,
+    /// The newest level that it knows.
+    pub newest_level: spline_types::Level,
+}
+
+struct Member {
+    worker: Worker,
+    /// Its id in the reserved copyset.
+    seat: ChunkserverId,
+    heard: Instant,
+    stalls: Stalls,
+}
+
+/// What a worker waits for.
+#[derive(Clone, Debug, Default)]
+pub struct Stalls {
+    /// Its attempts that stand still, each with the reason.
+    pub attempts: BTreeMap<Attempt, String>,
+    /// The stores for which reads of restored volumes wait.
+    pub stores: BTreeSet<String>,
+}
+
+struct Asked {
+    store: Location,
+    question: Question,
+    /// The worker that has it, and when that last said so.
+    holder: Option<(u64, Instant)>,
+    reply: oneshot::Sender<Result<Reply, Refusal>>,
+}
+
+/// The workers.
+pub struct Crew {
+    began: Instant,
+    members: BTreeMap<u64, Member>,
+    attempts: BTreeMap<Attempt, (Instant, Progress)>,
+    questions: BTreeMap<u64, Asked>,
+    last_question: u64,
+}
+
+impl Crew {
+    /// Knows of nobody yet.
+    pub fn new(began: Instant) -> Self {
+        // An answer to a question of another term must not fit one of this term.
+        let last_question = rand::random::<u64>() / 2;
+        Self {
+            began,
+            members: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            questions: BTreeMap::new(),
+            last_question,
+        }
+    }
+
+    /// Notes a call, and the questions that the worker still has.
+    pub(super) fn hear(&mut self, worker: &Worker, answering: &[u64], now: Instant) -> Result<(), Refusal> {
+        self.members.retain(|_, member| now < member.heard + SILENCE);
+        let is_free = |seat: &ChunkserverId| self.members.values().all(|member| member.seat != *seat);
+        let seat = (self.members.get(&worker.id).map(|member| member.seat))
+            .or_else(|| (0..WORKERS_MAX).map(|number| ChunkserverId::new(u32::MAX - number)).find(is_free))
+            .ok_or_else(|| {
+                Refusal::precondition(format!("too many workers run, stop some: limit={WORKERS_MAX}"))
+            })?;
+        let member = Member { worker: worker.clone(), seat, heard: now, stalls: Stalls::default() };
+        if self.members.insert(worker.id, member).is_none() {
+            tracing::info!(address = %worker.address, "a worker has joined");
+        }
+        for (id, asked) in &mut self.questions {
+            if asked.holder.is_some_and(|(holder, _)| holder == worker.id) {
+                asked.holder = answering.contains(id).then_some((worker.id, now));
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes what a worker that was just heard waits for.
+    pub(super) fn hear_stalls(&mut self, worker: u64, stalls: Stalls) {
+        self.members.entry(worker).and_modify(|member| member.stalls = stalls);
+    }
+
+    /// Why a running attempt stands still, if it does.
+    pub fn stall(&self, attempt: Attempt) -> Option<&str> {
+        self.members.values().find_map(|member| member.stalls.attempts.get(&attempt)).map(String::as_str)
+    }
+
+    /// Whether reads of restored volumes wait for this store.
+    pub fn waits_for(&self, store: &str, now: Instant) -> bool {
+        self.members
+            .values()
+            .any(|member| now < member.heard + SILENCE && member.stalls.stores.contains(store))
+    }
+
+    pub(super) fn leave(&mut self, worker: u64) {
+        self.members.remove(&worker);
+    }
+
+    pub(super) fn has(&self, worker: u64) -> bool {
+        self.members.contains_key(&worker)
+    }
+
+    /// The living workers, with their ids in the reserved copyset.
+    pub fn living(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &Worker)> {
+        let living = self.members.values().filter(move |member| now < member.heard + SILENCE);
+        living.map(|member| (member.seat, &member.worker))
+    }
+
+    /// Whether no worker lives, although they have had time to find this leader.
+    pub fn is_missing(&self, now: Instant) -> bool {
+        now >= self.began + QUESTION_SILENCE && self.living(now).next().is_none()
+    }
+
+    pub(super) fn advance(&mut self, attempt: Attempt, progress: Progress, now: Instant) {
+        self.attempts.insert(attempt, (now, progress));
+    }
+
+    /// What a running attempt has reported last.
+    pub fn progress(&self, attempt: Attempt) -> Progress {
+        self.attempts.get(&attempt).map(|(_, progress)| *progress).unwrap_or_default()
+    }
+
+    /// Of all running attempts, those that are silent. One that this term has not heard of gets the full time.
+    pub(super) fn silent(&mut self, running: impl Iterator<Item = Attempt>, now: Instant) -> Vec<Attempt> {
+        let known =
+            |attempt| (attempt, self.attempts.get(&attempt).copied().unwrap_or((now, Progress::default())));
+        self.attempts = running.map(known).collect();
+        self.attempts
+            .iter()
+            .filter(|(_, (heard, _))| now >= *heard + SILENCE)
+            .map(|(attempt, _)| *attempt)
+            .collect()
+    }
+
+    /// Queues a question. It is withdrawn when the receiver is dropped.
+    pub(super) fn ask(
+        &mut self,
+        store: Location,
+        question: Question,
+    ) -> Result<oneshot::Receiver<Result<Reply, Refusal>>, Refusal> {
+        self.questions.retain(|_, asked| !asked.reply.is_closed());
+        if self.questions.values().filter(|asked| asked.store.name == store.name).count()
+            >= QUESTIONS_PER_STORE
+        {
+            return Err(Refusal::precondition(format!(
+                "too many calls wait for this backup store, check it and try again: store={} limit={QUESTIONS_PER_STORE}",
+                store.name
+            )));
+        }
+        if self.questions.len() >= QUESTIONS_MAX {
+            return Err(Refusal::unavailable(format!(
+                "too many calls wait for backup stores, try again: limit={QUESTIONS_MAX}"
+            )));
+        }
+        let (reply, receiver) = oneshot::channel();
+        self.last_question += 1;
+        self.questions.insert(self.last_question, Asked { store, question, holder: None, reply });
+        Ok(receiver)
+    }
+
+    /// Gives a worker the oldest questions that nobody has.
+    pub(super) fn hand_out(&mut self, worker: u64, now: Instant) -> Vec<(u64, Location, Question)> {
+        self.questions.retain(|_, asked| !asked.reply.is_closed());
+        let mut held = BTreeMap::<String, usize>::new();
+        for asked in
+            self.questions.values().filter(|asked| asked.holder.is_some_and(|(holder, _)| holder == worker))
+        {
+            *held.entry(asked.store.name.clone()).or_default() += 1;
+        }
+
+        let mut given = Vec::new();
+        for (id, asked) in &mut self.questions {
+            let held = held.entry(asked.store.name.clone()).or_default();
+            if *held < QUESTIONS_PER_WORKER
+                && asked.holder.is_none_or(|(_, heard)| now >= heard + QUESTION_SILENCE)
+            {
+                *held += 1;
+                asked.holder = Some((worker, now));
+                given.push((*id, asked.store.clone(), asked.question.clone()));
+            }
+        }
+        given
+    }
+
+    /// Passes the first answer to a question on.
+    pub fn answer(&mut self, question: u64, answer: Result<Reply, Refusal>) {
+        if let Some(asked) = self.questions.remove(&question) {
+            // The caller may have given up.
+            let _ = asked.reply.send(answer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::task_table::RowId;
+
+    fn worker(id: u64) -> Worker {
+        Worker {
+            id,
+            address: ([127, 0, 0, 1], 1).into(),
+            version: String::new(),
+            newest_level: Default::default(),
+        }
+    }
+
+    #[test]
+    fn an_attempt_is_silent_ten_seconds_after_it_was_heard_or_first_seen() {
+        let start = Instant::now();
+        let mut crew = Crew::new(start);
+        let both = [1, 2].map(|task| Attempt { task: RowId(task), number: 2 });
+        assert_eq!(crew.silent(both.into_iter(), start), []);
+        crew.advance(both[0], Progress::default(), start + SILENCE / 2);
+        crew.advance(Attempt { number: 1, ..both[1] }, Progress::default(), start + SILENCE / 2);
+        assert_eq!(crew.silent(both.into_iter(), start + SILENCE), [both[1]]);
+        assert_eq!(crew.silent(both.into_iter(), start + 2 * SILENCE), both);
+    }
+
+    #[test]
+    fn a_question_is_asked_again_if_it_was_lost_or_its_worker_is_silent() {
+        let start = Instant::now();
+        let at = |steps: u32| start + steps * QUESTION_SILENCE;
+        let mut crew = Crew::new(start);
+        let waiting = crew.ask(Location::default(), Question::ListAll).expect("queued");
+        let id = crew.hand_out(1, at(0))[0].0;
+        crew.hear(&worker(1), &[], at(0)).expect("heard");
+        assert_eq!(crew.hand_out(1, at(0)).len(), 1, "it never arrived");
+        crew.hear(&worker(1), &[id], at(1)).expect("heard");
+        assert_eq!(crew.hand_out(2, at(1)).len(), 0, "the first one is at it");
+        assert_eq!(crew.hand_out(2, at(2)).len(), 1);
+        drop(waiting);
+        assert_eq!(crew.hand_out(3, at(9)).len(), 0, "nobody waits");
+    }
+
+    #[test]
+    fn a_store_that_hangs_keeps_no_question_from_another() {
+        let now = Instant::now();
+        let mut crew = Crew::new(now);
+        let at = |name: &str| Location { name: name.into(), ..Location::default() };
+        let waiting =
+            Vec::from_iter((0..QUESTIONS_MAX).map_while(|_| crew.ask(at("hung"), Question::ListAll).ok()));
+        assert_eq!((waiting.len(), crew.hand_out(1, now).len()), (QUESTIONS_PER_STORE, QUESTIONS_PER_WORKER));
+
+        let _sound = crew.ask(at("sound"), Question::ListAll).expect("queued");
+        assert_eq!(
+            Vec::from_iter(crew.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)),
+            ["sound"]
+        );
+    }
+
+    #[test]
+    fn the_seats_of_dead_workers_are_used_again() {
+        let start = Instant::now();
+        let mut crew = Crew::new(start);
+        assert!(!crew.is_missing(start));
+        (1..=WORKERS_MAX).for_each(|id| crew.hear(&worker(id.into()), &[], start).expect("heard"));
+        assert!(crew.hear(&worker(0), &[], start).is_err());
+        assert!(!crew.is_missing(start + SILENCE / 2) && crew.is_missing(start + SILENCE));
+        crew.hear(&worker(0), &[], start + SILENCE).expect("heard");
+        assert_eq!(Vec::from_iter(crew.living(start + SILENCE).map(|(seat, _)| seat.get())), [u32::MAX]);
+    }
+}

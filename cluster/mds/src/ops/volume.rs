@@ -1,0 +1,353 @@
+//! Operations on volumes for operators and orchestrators: create, list, resize, rename, delete.
+//!
+//! Called by [`crate::service`]. Requests are checked before they are logged. `apply` checks names and epochs again, because only it knows
+//! the newest state. Must never know: generated types.
+
+use crate::ops::context::{Context, unix_ms};
+use crate::state::MetaState;
+use crate::state::command::{Answer, Command};
+use crate::state::record::Volume;
+use crate::state::refusal::Refusal;
+use crate::state::snapshots::{Errand, Fate, NewVolume, SnapshotCommand};
+use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use spline_types::{BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Most volumes of a cluster. Their state is kept in memory.
+pub const VOLUMES_MAX: usize = 100_000;
+
+/// Gateways take a volume name with this prefix for the path of a local file.
+const FILE: &str = "file:";
+/// The prefix of images of Ceph.
+const RBD: &str = "rbd:";
+
+/// The operations on volumes.
+#[derive(Clone)]
+pub struct Volumes {
+    context: Arc<Context>,
+}
+
+/// A volume with the information that is shown to users.
+#[derive(Clone, Debug)]
+pub struct VolumeInfo {
+    /// The stored row.
+    pub volume: Volume,
+    /// Allocated segments.
+    pub segments: u32,
+    /// Rest of its session's lease.
+    pub lease_left: Duration,
+    /// The id of a gateway that waits for it.
+    pub waiter: Option<String>,
+    /// Bytes in one replica, as last reported.
+    pub bytes_stored: u64,
+    /// Its listed snapshots.
+    pub snapshots: u32,
+    /// What it reads through to.
+    pub parent: Option<String>,
+    /// Length of the chain below it.
+    pub layers: u32,
+    /// The rollback that is under way, with the full name of its snapshot.
+    pub rollback: Option<(String, Errand)>,
+}
+
+impl VolumeInfo {
+    /// What the replicated state knows.
+    pub fn of(state: &MetaState, volume: &Volume) -> Self {
+        Self {
+            volume: volume.clone(),
+            segments: state.segment_count(volume.id),
+            lease_left: Duration::ZERO,
+            waiter: None,
+            bytes_stored: 0,
+            snapshots: state.listed_of(volume.id).count() as u32,
+            parent: state.parent(volume),
+            layers: state.layers(volume).count() as u32,
+            rollback: state.rollback(volume.id).map(|(to, errand)| (state.title(to), errand.clone())),
+        }
+    }
+}
+
+impl Volumes {
+    /// Uses the shared context.
+    pub fn new(context: Arc<Context>) -> Self {
+        Self { context }
+    }
+
+    /// Creates a volume. A provisional one is deleted once nobody has held it for a lease, unless it was renamed.
+    ///
+    /// # Errors
+    /// `Invalid` for a bad name, size or block size, `Exists` if the name is in use, `Precondition` for limits at level 0.
+    pub async fn create(
+        &self,
+        name: VolumeName,
+        size: u64,
+        block_size: BlockSize,
+        on_unavailable: OnUnavailable,
+        limits: VolumeLimits,
+        provisional: bool,
+    ) -> Result<VolumeInfo, Refusal> {
+        check_name(&name)?;
+        check_size(size, block_size)?;
+        self.context.may_decide().await?;
+        if limits.is_limited() {
+            self.may_limit().await?;
+        }
+        self.context.ledger.read(check_count).await??;
+        let now_ms = unix_ms();
+        let command = if provisional {
+            self.context.ledger.peek(|state| state.require_snapshots("an import"))?;
+            let new = NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
+            Command::Snapshots(SnapshotCommand::CreateProvisional(new))
+        } else {
+            Command::CreateVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms }
+        };
+        let answer = self.context.ledger.propose(command).await?;
+        tracing::info!(%name, size, ?answer, "volume created");
+        self.get(&name).await
+    }
+
+    /// At most `limit` volumes whose names follow `after`, in order, and whether there are more.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn list(
+        &self,
+        after: Option<&VolumeName>,
+        limit: usize,
+    ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
+        let page = self.context.ledger.read(|state| {
+            let mut rows = state.volumes_after(after).map(|volume| VolumeInfo::of(state, volume));
+            (rows.by_ref().take(limit).collect(), rows.next().is_some())
+        });
+        let (rows, has_more) = page.await?;
+        Ok((self.complete(rows), has_more))
+    }
+
+    /// One volume.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn get(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
+        let row = self.context.ledger.read(|state| {
+            let row = state.volume_named(name).map(|volume| VolumeInfo::of(state, volume));
+            // A restored copy may only not know it yet.
+            row.ok_or_else(|| state.require_recovered().err().unwrap_or_else(|| no_such_volume(name)))
+        });
+        let row = row.await??;
+        self.complete(vec![row]).pop().ok_or_else(|| no_such_volume(name))
+    }
+
+    /// One volume, whatever its name is by now.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn get_by_id(&self, id: VolumeId) -> Result<VolumeInfo, Refusal> {
+        let row = self.context.ledger.read(|state| Some(VolumeInfo::of(state, state.volume(id)?))).await?;
+        self.complete(Vec::from_iter(row))
+            .pop()
+            .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
+    }
+
+    /// Grows a volume.
+    ///
+    /// # Errors
+    /// `Invalid` for a bad size, `Precondition` if it is smaller than the current one.
+    pub async fn resize(&self, name: &VolumeName, size: u64) -> Result<VolumeInfo, Refusal> {
+        self.context.may_decide().await?;
+        let volume = self.get(name).await?.volume;
+        check_size(size, volume.block_size)?;
+        self.context.ledger.propose(Command::ResizeVolume { volume: volume.id, size }).await?;
+        tracing::info!(%name, size, "volume resized");
+        self.get(name).await
+    }
+
+    /// Changes the limits of a volume. The gateway that has it open learns of them with its next renewal.
+    ///
+    /// # Errors
+    /// `Invalid` for a burst without a limit, `Precondition` at level 0.
+    pub async fn set_limits(&self, name: &VolumeName, changes: LimitChanges) -> Result<VolumeInfo, Refusal> {
+        if changes.is_empty() {
+            return Err(Refusal::invalid(format!(
+                "no limit is named, write one such as iops=500: name={name}"
+            )));
+        }
+        self.context.may_decide().await?;
+        self.may_limit().await?;
+        let volume = self.get(name).await?.volume.id;
+        tracing::info!(%name, %changes, "volume's limits change");
+        self.context.ledger.propose(Command::SetLimits { volume, changes }).await?;
+        self.get(name).await
+    }
+
+    /// Refuses while the cluster may have gateways that do not keep limits.
+    async fn may_limit(&self) -> Result<(), Refusal> {
+        let level = self.context.ledger.read(MetaState::level).await?;
+        match level >= Level::NAMED {
+            true => Ok(()),
+            false => Err(Refusal::precondition(format!(
+                "volumes can have limits once older gateways are refused: when all servers and gateways run this build, run \
+                 `spline cluster upgrade`, then try again: level={level} needed={}",
+                Level::NAMED
+            ))),
+        }
+    }
+
+    /// Renames a volume. A session that is opened at the same time continues under the old name.
+    ///
+    /// # Errors
+    /// `Invalid` for a bad name, `Exists` if the name is in use. `InUse` while the volume is open, see [`require_unused`], because
+    /// its exports know it by name.
+    pub async fn rename(
+        &self,
+        name: &VolumeName,
+        new_name: VolumeName,
+        force: bool,
+    ) -> Result<VolumeInfo, Refusal> {
+        check_name(&new_name)?;
+        self.context.may_decide().await?;
+        let info = self.get(name).await?;
+        require_unused(&info, force)?;
+        let volume = info.volume;
+        self.context
+            .ledger
+            .propose(Command::RenameVolume { volume: volume.id, name: new_name.clone() })
+            .await?;
+        tracing::info!(%name, %new_name, "volume renamed");
+        self.get(&new_name).await
+    }
+
+    /// Deletes a volume. Its space is freed in the background.
+    ///
+    /// # Errors
+    /// `InUse` while it is open, see [`require_unused`]; or if it has snapshots, and they have no `fate`.
+    pub async fn delete(&self, name: &VolumeName, force: bool, fate: Option<Fate>) -> Result<(), Refusal> {
+        self.context.may_decide().await?;
+        let info = self.get(name).await?;
+        require_unused(&info, force)?;
+        let volume = info.volume;
+        // Before that level there are no snapshots, and an older build may have to read the command.
+        let command = match fate.filter(|_| self.context.ledger.peek(MetaState::level) >= Level::SNAPSHOTS) {
+            Some(fate) => Command::Snapshots(SnapshotCommand::DeleteVolume(volume.id, volume.epoch, fate)),
+            None => Command::DeleteVolume { volume: volume.id, epoch: volume.epoch },
+        };
+        let answer = self.context.ledger.propose(command).await?;
+        debug_assert_eq!(answer, Answer::Done);
+        self.context.leases().forget(volume.id, volume.epoch);
+        tracing::info!(%name, id = %volume.id, "volume deleted");
+        Ok(())
+    }
+
+    /// Adds the information that only soft state has.
+    fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
+        let now = Instant::now();
+        let topology = self.context.topology();
+        let leases = self.context.leases();
+        let waiters = self.context.waiters();
+        let complete = |info: VolumeInfo| VolumeInfo {
+            waiter: waiters.of(&info.volume, now).next().map(|gateway| gateway.id.clone()),
+            lease_left: leases.left(info.volume.id, info.volume.epoch, now),
+            bytes_stored: topology.bytes_of_volume(info.volume.id),
+            ..info
+        };
+        rows.into_iter().map(complete).collect()
+    }
+}
+
+/// The refusal for a name that no volume has.
+pub fn no_such_volume(name: &VolumeName) -> Refusal {
+    Refusal::not_found(format!("no such volume: name={name}"))
+}
+
+/// Checks that the cluster may have another volume.
+pub(crate) fn check_count(state: &MetaState) -> Result<(), Refusal> {
+    match state.volume_count() < VOLUMES_MAX {
+        true => Ok(()),
+        false => Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}"))),
+    }
+}
+
+/// Checks a new name. Gateways would serve something else for a name with one of these prefixes. Volumes that already have such a name
+/// keep it.
+pub(crate) fn check_name(name: &VolumeName) -> Result<(), Refusal> {
+    for (prefix, what) in [(FILE, "local files"), (RBD, "images of Ceph")] {
+        if name.as_str().starts_with(prefix) {
+            return Err(Refusal::invalid(format!(
+                "names that begin with {prefix} are {what}, choose another name: name={name}"
+            )));
+        }
+    }
+    if name.as_str().contains('@') {
+        return Err(Refusal::invalid(format!(
+            "names with @ are snapshots, choose another name: name={name}"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks the size of a volume.
+///
+/// # Errors
+/// `Invalid`, with the allowed sizes.
+pub fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal> {
+    if !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size) {
+        return Err(Refusal::invalid(format!(
+            "size must be from 1 MiB to 64 TiB: size={size} min={VOLUME_BYTES_MIN} max={VOLUME_BYTES_MAX}"
+        )));
+    }
+    if !size.is_multiple_of(u64::from(block_size.bytes())) {
+        return Err(Refusal::invalid(format!(
+            "size must be a multiple of the block size: size={size} block_size={}",
+            block_size.bytes()
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses while a session is open or a gateway waits.
+///
+/// Guests may still use a session whose lease has expired, because only the connection between its gateway
+/// and the metadata server may have failed. Only an operator can know that the host is gone for good, and uses `force` then.
+pub(crate) fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
+    if let Some(gateway) = &info.waiter {
+        return Err(Refusal::in_use(format!(
+            "volume is in use by the destination of a migration, end its export there first: name={} gateway={gateway}",
+            info.volume.name
+        )));
+    }
+    let Some(session) = &info.volume.session else { return Ok(()) };
+    let (name, gateway, left) = (&info.volume.name, &session.gateway.id, info.lease_left.as_millis());
+    match (info.lease_left.is_zero(), force) {
+        (true, true) => Ok(()),
+        (false, _) => Err(Refusal::in_use(format!(
+            "volume is in use, end its exports there first: name={name} gateway={gateway} lease_left_ms={left}"
+        ))),
+        (true, false) => Err(Refusal::in_use(format!(
+            "volume is in use by a gateway that does not report, and its guests may still write: end its exports there first, or use \
+             --force if that host is gone for good: name={name} gateway={gateway}"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::refusal::RefusalKind;
+
+    #[test]
+    fn sizes_are_checked() {
+        for (size, block_size, fits) in [
+            (1 << 20, BlockSize::B4096, true),
+            ((1 << 20) - 1, BlockSize::B512, false),
+            (64 << 40, BlockSize::B4096, true),
+            ((64 << 40) + 4096, BlockSize::B4096, false),
+            ((1 << 20) + 512, BlockSize::B512, true),
+            ((1 << 20) + 512, BlockSize::B4096, false),
+            (0, BlockSize::B512, false),
+            (u64::MAX, BlockSize::B512, false),
+        ] {
+            let refused = check_size(size, block_size).map_err(|refusal| refusal.kind);
+            assert_eq!(refused, if fits { Ok(()) } else { Err(RefusalKind::Invalid) }, "{size}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the volume has carried them out.
+
+use super::{Done, Errand, Order, SnapshotId, mark, with_any_volume};
+use crate::state::MetaState;
+use crate::state::refusal::Refusal;
+use crate::state::rows::Key;
+use spline_types::{CopysetId, Epoch, Era, Level, VolumeId};
+use std::collections::BTreeSet;
+use std::mem::discriminant;
+
+impl MetaState {
+    /// The orders about a volume that some copyset has not carried out.
+    pub fn errands(&self, volume: VolumeId) -> &[Errand] {
+        self.snapshots.errands.get(&volume).map_or(&[], Vec::as_slice)
+    }
+
+    /// What a copyset has to do, in this sequence.
+    pub fn orders_for(&self, copyset: CopysetId) -> impl Iterator<Item = (VolumeId, &Order)> {
+        self.snapshots.owed.range(with_any_volume(copyset..=copyset)).flat_map(|(copyset, volume)| {
+            let own = self.errands(*volume).iter().filter(|errand| errand.left.contains(copyset));
+            own.map(|errand| (*volume, &errand.order))
+        })
+    }
+
+    /// The rollback that is under way, and its snapshot.
+    pub fn rollback(&self, volume: VolumeId) -> Option<(SnapshotId, &Errand)> {
+        self.errands(volume).iter().find_map(|errand| match errand.order {
+            Order::RollBack { snapshot: era, .. } => Some((SnapshotId { volume, era }, errand)),
+            Order::Living { .. } => None,
+        })
+    }
+
+    /// Checks that the content of a volume is not half rolled back.
+    ///
+    /// # Errors
+    /// The message for a refusal.
+    pub fn require_no_rollback(&self, volume: VolumeId) -> Result<(), String> {
+        let Some((to, errand)) = self.rollback(volume) else { return Ok(()) };
+        Err(format!(
+            "the volume is being rolled back, try again when that has ended: snapshot={} copysets_left={}",
+            self.title(to),
+            errand.left.len()
+        ))
+    }
+
+    pub(super) fn roll_back(&mut self, to: SnapshotId, epoch: Epoch) -> Result<(), Refusal> {
+        self.listed(to)?;
+        if self.rollback(to.volume).is_some_and(|(running, _)| running == to) {
+            return Ok(());
+        }
+        self.require_no_rollback(to.volume).map_err(Refusal::in_use)?;
+        self.at_epoch(to.volume, epoch)?;
+        self.order_rollback(to);
+        Ok(())
+    }
+
+    pub(super) fn order_rollback(&mut self, to: SnapshotId) {
+        let Some(mut volume) = self.owner(to.volume).cloned() else { return };
+        let epoch = Epoch::new(volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1));
+        let era = Era::new(volume.lineage.era.get().saturating_add(1));
+        // Without a run no session can be resumed, so no request of before is sent again (`no_late_duplicate`).
+        (volume.epoch, volume.session, volume.run) = (epoch, None, None);
+        (volume.lineage.era, volume.lineage.layered) = (era, true);
+        self.put_volume(volume);
+        self.void_flatten(to.volume);
+        if self.snapshot(to).is_none_or(|row| !row.layered) {
+            self.flattened(to.volume);
+        }
+        self.counters.last_epoch = self.counters.last_epoch.max(epoch.get());
+        self.changed.insert(Key::Counters);
+        self.order(to.volume, Order::RollBack { snapshot: to.era, epoch, era });
+        // The era that has ended is no snapshot.
+        self.order_list(to.volume);
+    }
+
+    /// Tells all copysets of a volume which snapshots live, including those that are being cut.
+    pub(in crate::state) fn order_list(&mut self, id: VolumeId) {
+        if let Some(list) = self.list(id) {
+            self.order(id, list);
+        }
+    }
+
+    /// Tells the copysets of a new segment. Its gateway may still write in the era of a cut that has failed.
+    pub(in crate::state) fn order_list_in(&mut self, id: VolumeId, copysets: &[CopysetId]) {
+        if let Some(list) = self.list(id) {
+            let lists = self.errands(id).iter().filter(|errand| matches!(errand.order, Order::Living { .. }));
+            let left = lists.flat_map(|errand| &errand.left).chain(copysets).copied().collect();
+            self.order_in(id, list, left);
+        }
+    }
+
+    /// Tells some copysets of a new snapshot. Otherwise they hear of it only with a read or a write, and a restore of older metadata
+    /// would end it. One that knows is enough.
+    pub(super) fn announce_cut(&mut self, id: VolumeId) {
+        // Nobody may read through a lost layer while a list is on its way, and the caller is about to.
+        if self.format_level() < Level::WORKERS || self.owner(id).is_none_or(|volume| volume.has_lost_layer())
+        {
+            return;
+        }
+        let first = self.segments(id).next().map(|(_, segment)| segment.turns().to_vec());
+        self.order_list_in(id, &first.unwrap_or_default());
+    }
+
+    fn list(&self, id: VolumeId) -> Option<Order> {
+        let before = self.owner(id)?.lineage.era;
+        (before > Era::FIRST)
+            .then(|| Order::Living { before, eras: self.snapshots_of(id).map(|(id, _)| id.era).collect() })
+    }
+
+    /// Gives an order to all copysets of a volume, in place of an older one of its kind.
+    pub(in crate::state) fn order(&mut self, id: VolumeId, order: Order) {
+        let all = self.segments(id).flat_map(|(_, segment)| segment.turns()).copied().collect();
+        self.order_in(id, order, all);
+    }
+
+    fn order_in(&mut self, id: VolumeId, order: Order, left: BTreeSet<CopysetId>) {
+        let mut errands = self.errands(id).to_vec();
+        errands.retain(|errand| discriminant(&errand.order) != discriminant(&order));
+        errands.push(Errand { order, copysets: left.len() as u32, left });
+        errands.sort_by(|a, b| a.order.cmp(&b.order));
+        self.put_errands(id, errands);
+    }
+
+    pub(super) fn carried_out(&mut self, Done { volume, order, copysets }: &Done) {
+        let Some(errands) = self.snapshots.errands.get_mut(volume) else { return };
+        let Some(at) = errands.iter().position(|errand| errand.order == *order) else { return };
+        for copyset in copysets {
+            errands[at].left.remove(copyset);
+            let owes = errands.iter().any(|errand| errand.left.contains(copyset));
+            mark(&mut self.snapshots.owed, (*copyset, *volume), owes);
+        }
+        errands.retain(|errand| !errand.left.is_empty());
+        if errands.is_empty() {
+            self.snapshots.errands.remove(volume);
+        }
+        self.changed.insert(Key::Errands(*volume));
+    }
+
+    /// Replaces the errands of a volume.
+    pub(in crate::state) fn put_errands(&mut self, id: VolumeId, mut errands: Vec<Errand>) {
+        for errand in self.snapshots.errands.remove(&id).into_iter().flatten() {
+            errand.left.iter().for_each(|copyset| mark(&mut self.snapshots.owed, (*copyset, id), false));
+            self.changed.insert(Key::Errands(id));
+        }
+        errands.retain(|errand| !errand.left.is_empty());
+        if !errands.is_empty() {
+            self.snapshots
+                .owed
+                .extend(errands.iter().flat_map(|errand| &errand.left).map(|copyset| (*copyset, id)));
+            self.snapshots.errands.insert(id, errands);
+            self.changed.insert(Key::Errands(id));
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The agenda: tasks, backup stores, schedules, pins, and what is still to be cleared away in stores. One table has all of them.
+//!
+//! Called by [`crate::state`]. Nothing of it is written before format 6. Must never know: which workers live, what a store contains.
+//!
+//! Parts: `rows` has the rows and `command` the commands; `tasks`, `stores` and `schedules` carry them out; `cleanup` ends what has lost
+//! its purpose.
+
+mod cleanup;
+mod command;
+mod rows;
+mod schedules;
+mod stores;
+mod tasks;
+
+pub use command::{AgendaCommand, Ending};
+pub use rows::{
+    Address, Attempt, Backup, Chore, Findings, Location, Pin, Progress, RowId, Schedule, Stage, Store, Task,
+    Work,
+};
+pub use schedules::RunResult;
+pub use tasks::Wish;
+
+use super::MetaState;
+use super::rows::Key;
+use super::snapshots::SnapshotId;
+use crate::state::refusal::Refusal;
+use serde::{Deserialize, Serialize};
+use spline_types::VolumeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The row that holds the last id.
+const COUNTER: RowId = RowId(0);
+/// Most unfinished tasks, most schedules, and most pins. The leader looks at all of them twice a second.
+const ROWS_MAX: usize = 20_000;
+
+/// Ids for each step of the history, which counts milliseconds. Far more than are used, yet ids stay below 2^53, where readers of JSON
+/// begin to round.
+pub(super) const IDS_PER_MS: u64 = 1000;
+
+/// A row of the table.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Row {
+    Last(RowId),
+    Task(Box<Task>),
+    Store(Store),
+    Schedule(Schedule),
+    Pin(Pin),
+    Chore(Chore),
+}
+
+/// The rows, by kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Agenda {
+    last: Option<RowId>,
+    /// The tasks that have not ended.
+    pub open: BTreeMap<RowId, Task>,
+    /// The last ones that have.
+    pub ended: BTreeMap<RowId, Task>,
+    stores: BTreeMap<RowId, Store>,
+    /// The schedules. For a moment, one may outlive its volume.
+    pub schedules: BTreeMap<RowId, Schedule>,
+    /// The pins.
+    pub pins: BTreeMap<RowId, Pin>,
+    /// The chores.
+    pub chores: BTreeMap<RowId, Chore>,
+    /// The snapshots that open tasks read.
+    needed: BTreeSet<(SnapshotId, RowId)>,
+}
+
+impl Agenda {
+    /// A task in any stage.
+    pub fn task(&self, id: RowId) -> Result<&Task, Refusal> {
+        let task = self.open.get(&id).or_else(|| self.ended.get(&id));
+        task.ok_or_else(|| Refusal::not_found(format!("no such task, see `spline task ls`: task={id}")))
+    }
+
+    /// The id of the newest row.
+    pub fn last(&self) -> RowId {
+        self.last.unwrap_or(COUNTER)
+    }
+
+    /// The backups that are being made.
+    pub fn backups(&self) -> impl Iterator<Item = (RowId, &Backup)> {
+        self.open.iter().filter_map(|(id, task)| Some((*id, task.work.backup()?)))
+    }
+
+    /// The ids of those, and of the ones that were given up and are not deleted yet.
+    pub fn unsettled_backups(&self) -> BTreeSet<String> {
+        let given_up = self.chores.values().filter(|chore| chore.pin.is_none()).map(|chore| &chore.backup);
+        self.backups()
+            .map(|(_, backup)| &backup.address)
+            .chain(given_up)
+            .map(|address| address.id.clone())
+            .collect()
+    }
+
+    /// The task that flattens a volume.
+    pub fn flatten_of(&self, volume: VolumeId) -> Option<RowId> {
+        self.open.iter().find(|(_, task)| task.work == Work::Flatten(volume)).map(|(id, _)| *id)
+    }
+
+    /// The tasks that keep a snapshot, in words for people.
+    pub(super) fn needs(&self, snapshot: SnapshotId) -> impl Iterator<Item = String> {
+        self.needed
+            .range((snapshot, COUNTER)..=(snapshot, RowId(u64::MAX)))
+            .map(|(_, task)| format!("task {task}"))
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
+        let ids = self.open.keys().chain(self.ended.keys()).chain(self.stores.keys());
+        let ids = ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.chores.keys());
+        ids.copied().chain(self.last.map(|_| COUNTER)).map(Key::Agenda)
+    }
+
+    pub(super) fn row(&self, id: RowId) -> Option<Row> {
+        (self.last.filter(|_| id == COUNTER).map(Row::Last))
+            .or_else(|| self.task(id).ok().map(|task| Row::Task(task.clone().into())))
+            .or_else(|| self.stores.get(&id).cloned().map(Row::Store))
+            .or_else(|| self.schedules.get(&id).cloned().map(Row::Schedule))
+            .or_else(|| self.pins.get(&id).cloned().map(Row::Pin))
+            .or_else(|| self.chores.get(&id).cloned().map(Row::Chore))
+    }
+}
+
+impl Backup {
+    /// What it copies.
+    pub const fn snapshot(&self) -> SnapshotId {
+        SnapshotId { volume: self.address.volume, era: self.era }
+    }
+}
+
+impl MetaState {
+    /// Tasks, stores and schedules.
+    pub fn agenda(&self) -> &Agenda {
+        &self.agenda
+    }
+
+    /// Rows up to this id are from before the last restore of the metadata. Later ones begin above the ids that the copy does not know.
+    fn agenda_floor(&self) -> RowId {
+        RowId(self.history() * IDS_PER_MS)
+    }
+
+    fn add_to_agenda(&mut self, row: Row) -> RowId {
+        let id = RowId(self.agenda.last().max(self.agenda_floor()).0 + 1);
+        self.put_on_agenda(COUNTER, Row::Last(id));
+        self.put_on_agenda(id, row);
+        id
+    }
+
+    pub(super) fn put_on_agenda(&mut self, id: RowId, row: Row) {
+        self.strike_from_agenda(id);
+        let agenda = &mut self.agenda;
+        match row {
+            Row::Last(last) => agenda.last = Some(last),
+            Row::Task(task) if matches!(task.stage, Stage::Waiting | Stage::Running) => {
+                agenda.needed.extend(task.work.backup().map(|backup| (backup.snapshot(), id)));
+                agenda.open.insert(id, *task);
+            }
+            Row::Task(task) => drop(agenda.ended.insert(id, *task)),
+            Row::Store(store) => drop(agenda.stores.insert(id, store)),
+            Row::Schedule(schedule) => drop(agenda.schedules.insert(id, schedule)),
+            Row::Pin(pin) => drop(agenda.pins.insert(id, pin)),
+            Row::Chore(chore) => drop(agenda.chores.insert(id, chore)),
+        }
+    }
+
+    fn strike_from_agenda(&mut self, id: RowId) {
+        let agenda = &mut self.agenda;
+        if let Some(Task { work: Work::Backup(backup), .. }) = agenda.open.remove(&id) {
+            agenda.needed.remove(&(backup.snapshot(), id));
+        }
+        agenda.ended.remove(&id);
+        agenda.stores.remove(&id);
+        agenda.schedules.remove(&id);
+        agenda.pins.remove(&id);
+        agenda.chores.remove(&id);
+        self.changed.insert(Key::Agenda(id));
+    }
+}
+
+fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+    match count < limit {
+        true => Ok(()),
+        false => Err(Refusal::no_space(format!("the cluster has too many {what}: limit={limit}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,205 @@
+//! Backup stores, and the pins of restored volumes. A pin's row lives as long as anything reads through to its backup.
+
+use super::{Address, Agenda, Chore, Location, Pin, ROWS_MAX, Row, RowId, Store, Work, require_room};
+use crate::state::MetaState;
+use crate::state::record::Volume;
+use crate::state::refusal::Refusal;
+use crate::state::rows::Key;
+use crate::state::snapshots::{NewClone, SnapshotId};
+use spline_types::{Level, VolumeId};
+use std::collections::BTreeMap;
+
+/// The search for a backup asks all stores at once.
+const STORES_MAX: usize = 32;
+/// The layer of a pin whose volume is not made yet.
+pub(super) const NO_LAYER: VolumeId = VolumeId::new(0);
+
+impl Location {
+    /// Refuses if nothing may be written to it.
+    pub fn require_writable(&self) -> Result<(), Refusal> {
+        match self.read_only {
+            false => Ok(()),
+            true => Err(Refusal::precondition(format!(
+                "the backup store is read-only; use another one, or let the workers write to it and run `spline backup store add` \
+                 for it again: store={}",
+                self.name
+            ))),
+        }
+    }
+}
+
+impl Agenda {
+    /// All stores.
+    pub fn stores(&self) -> impl Iterator<Item = &Store> {
+        self.stores.values()
+    }
+
+    /// The store of this name; without a name the only one.
+    ///
+    /// # Errors
+    /// `NotFound`; `Invalid` if there are several to choose from.
+    pub fn store(&self, name: &str) -> Result<&Location, Refusal> {
+        let all = || self.stores().map(|store| &store.location);
+        let names = || all().map(|store| store.name.as_str()).collect::<Vec<_>>().join(",");
+        match (name, self.stores.len()) {
+            (_, 0) => Err(Refusal::not_found(
+                "the cluster has no backup store, add one with `spline backup store add`",
+            )),
+            ("", 2..) => Err(Refusal::invalid(format!(
+                "there are several backup stores, name one: stores={}",
+                names()
+            ))),
+            _ => all().find(|store| name.is_empty() || store.name == name).ok_or_else(|| {
+                Refusal::not_found(format!("no such backup store: name={name:.64} stores={}", names()))
+            }),
+        }
+    }
+
+    /// Whether there is such a store, and nothing may be written to it.
+    pub fn is_read_only(&self, name: &str) -> bool {
+        self.stores().any(|store| store.location.name == name && store.location.read_only)
+    }
+
+    /// Whether this very store was added before, read-only or not.
+    ///
+    /// # Errors
+    /// `Exists` if only its name or only its place is known. Under two names, one schedule would delete the backups of the other.
+    pub fn has_store(&self, new: &Location) -> Result<bool, Refusal> {
+        let clashes =
+            |old: &&Location| old.name == new.name || (&old.url, &old.endpoint) == (&new.url, &new.endpoint);
+        match self.stores().map(|store| &store.location).find(clashes) {
+            Some(old) if *old != (Location { read_only: old.read_only, ..new.clone() }) => {
+                Err(Refusal::exists(format!(
+                    "a backup store of this name or at this place exists, use or remove it: name={} url={}",
+                    old.name, old.url
+                )))
+            }
+            old => Ok(old.is_some()),
+        }
+    }
+
+    /// The backup that a layer stands for.
+    pub fn layer(&self, id: VolumeId) -> Option<&Address> {
+        self.pins.values().find(|pin| pin.layer == id && id != NO_LAYER).map(|pin| &pin.backup)
+    }
+}
+
+impl MetaState {
+    /// The volume that needs a pin, for its content or a snapshot. It may be deleted.
+    pub fn user_of(&self, pin: &Pin) -> Option<&Volume> {
+        self.children(SnapshotId::all_of(pin.layer)).find_map(|clone| self.owner(clone))
+    }
+
+    /// Finds the store on which work depends. A flatten depends on that of the backup below its volume.
+    pub fn store_finder<'a>(&'a self) -> impl Fn(&'a Work) -> Option<&'a str> {
+        let stores: BTreeMap<_, _> =
+            self.agenda.pins.values().map(|pin| (pin.layer, pin.backup.store.as_str())).collect();
+        move |work| match work {
+            Work::Flatten(id) => {
+                self.layers(self.volume(*id)?).find_map(|layer| stores.get(&layer.id.volume).copied())
+            }
+            _ => work.store(),
+        }
+    }
+
+    pub(super) fn add_store(&mut self, location: Location, now_ms: u64) -> Result<(), Refusal> {
+        if !self.agenda.has_store(&location)? {
+            require_room(self.agenda.stores.len(), STORES_MAX, "backup stores, remove one")?;
+            self.add_to_agenda(Row::Store(Store { location, swept_ms: now_ms }));
+        } else if self.format_level() >= Level::WORKERS {
+            self.renew_store(&location);
+        }
+        Ok(())
+    }
+
+    /// A known store has passed its test, perhaps with another disk.
+    fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
+        for (id, store) in self.agenda.stores.iter_mut().filter(|(_, store)| store.location.name == *name) {
+            store.location.read_only = *read_only;
+            self.changed.insert(Key::Agenda(*id));
+        }
+        for (id, task) in self.agenda.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name)) {
+            task.retry_ms = 0;
+            self.changed.insert(Key::Agenda(*id));
+        }
+    }
+
+    pub(super) fn remove_store(&mut self, name: &str) -> Result<(), Refusal> {
+        if let Some(user) = self.store_users(name).next() {
+            return Err(Refusal::in_use(format!("the backup store is in use by {user}: store={name}")));
+        }
+        let stores =
+            self.agenda.stores.iter().filter(|(_, store)| store.location.name == name).map(|(id, _)| *id);
+        let chores =
+            self.agenda.chores.iter().filter(|(_, chore)| chore.backup.store == name).map(|(id, _)| *id);
+        Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.strike_from_agenda(id));
+        for (id, task) in
+            self.agenda.ended.iter_mut().filter(|(_, task)| task.alarms && task.work.store() == Some(name))
+        {
+            task.alarms = task.findings.mismatch;
+            self.changed.insert(Key::Agenda(*id));
+        }
+        Ok(())
+    }
+
+    /// What uses a store, each with the remedy.
+    fn store_users(&self, name: &str) -> impl Iterator<Item = String> {
+        let Agenda { open, schedules, pins, .. } = &self.agenda;
+        let pins =
+            pins.values().filter(move |pin| pin.backup.store == name).map(|pin| match self.user_of(pin) {
+                Some(user) if user.lineage.layered => {
+                    format!("the restored volume {}, flatten or delete it", user.name)
+                }
+                Some(user) => format!(
+                    "snapshots of the restored volume {}, delete them and flatten their clones",
+                    user.name
+                ),
+                None => "a restore, wait for it".to_owned(),
+            });
+        let schedules = (schedules.values().filter(move |schedule| schedule.store.as_deref() == Some(name)))
+            .filter_map(|schedule| {
+                Some(format!("the schedule of {}, turn it off", self.volume(schedule.volume)?.name))
+            });
+        let tasks = open.iter().filter(move |(_, task)| task.work.store() == Some(name));
+        pins.chain(schedules).chain(tasks.map(|(id, _)| format!("task {id}, wait for it or cancel it")))
+    }
+
+    pub(super) fn add_pin(&mut self, backup: Address, user: String, now_ms: u64) -> Result<RowId, Refusal> {
+        self.agenda.store(&backup.store)?;
+        let count = self.agenda.pins.len() + self.agenda.chores.len();
+        require_room(count, ROWS_MAX, "volumes that read from backups, flatten some")?;
+        Ok(self.add_to_agenda(Row::Pin(Pin { backup, user, created_ms: now_ms, layer: NO_LAYER })))
+    }
+
+    pub(super) fn restore_volume(
+        &mut self,
+        id: RowId,
+        mut clone: NewClone,
+        lazy: bool,
+    ) -> Result<(), Refusal> {
+        let Some(pin) = self.agenda.pins.get(&id).filter(|pin| pin.layer == NO_LAYER).cloned() else {
+            return Err(Refusal::conflict(format!(
+                "the restore took too long, try again: name={}",
+                clone.name
+            )));
+        };
+        clone.layer.id = self.backup_layer_id();
+        let volume = self.create_clone(&clone)?;
+        self.put_on_agenda(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
+        if !lazy {
+            self.add_task(Work::Flatten(volume), clone.now_ms);
+        }
+        Ok(())
+    }
+
+    pub(super) fn release_pin(&mut self, id: RowId) {
+        match self.agenda.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
+            // A volume that the restored copy does not know may need it.
+            Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => self.strike_from_agenda(id),
+            Some(Pin { backup, user, .. }) => {
+                self.put_on_agenda(id, Row::Chore(Chore { backup, pin: Some(user) }))
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! The audited call under way. Its entry reaches the log together with the change that it makes.
+
+pub(crate) mod text;

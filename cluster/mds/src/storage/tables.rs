@@ -1,0 +1,379 @@
+//! The tables on disk (redb): every row of the state as JSON, and the applied position of the log.
+//!
+//! Called by [`crate::storage::machine`]. Each batch of commands is one transaction, which writes the changed rows and the applied
+//! position. So rows and position always match, and a batch that is applied again after a restart is recognised. Must never know: the
+//! meaning of rows, raft's encodings.
+
+use crate::state::MetaState;
+use crate::state::json;
+use crate::state::rows::{Key, Loading};
+use crate::state::snapshots::SnapshotId;
+use crate::state::task_table::RowId;
+use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use spline_raft::{Checkpoint, LogPosition};
+use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, VolumeId};
+use std::io;
+use std::path::Path;
+
+/// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed rows are written in the format of the
+/// cluster's level.
+const FORMATS: Versions = Versions::new(&[
+    // Hosts may have the role of a worker. The rows of stores and schedules have more settings.
+    (7, Level::WORKERS),
+    // There are tables for snapshots and tasks. The row of a volume has its lineage, and may be that of a deleted one.
+    (6, Level::SNAPSHOTS),
+    // The counters contain the metadata servers and their settings. The row of a segment has only the copysets that take turns.
+    (5, Level::MANAGED),
+    // The row of a volume may contain limits.
+    (4, Level::NAMED),
+    // The row of a copyset contains replicas instead of chunkservers, and the highest replica number that was assigned. The counters
+    // contain the cluster's level.
+    (3, Level::FIRST),
+    // The row of a volume contains its run of sessions, and the counters contain the cluster's election time. Session and run may contain
+    // the gateway's place; readers that do not know it ignore it.
+    (2, Level::FIRST),
+    // The first.
+    (1, Level::FIRST),
+]);
+
+/// Size of redb's page cache. It can be small, because the state is in memory and the tables are only written.
+const CACHE_BYTES: usize = 4 << 20;
+
+const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
+const VOLUMES: TableDefinition<u64, &[u8]> = TableDefinition::new("volumes");
+const SEGMENTS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("segments");
+const DELETIONS: TableDefinition<u64, &[u8]> = TableDefinition::new("deletions");
+const CHUNKSERVERS: TableDefinition<u32, &[u8]> = TableDefinition::new("chunkservers");
+const COPYSETS: TableDefinition<u32, &[u8]> = TableDefinition::new("copysets");
+const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
+const ERRANDS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
+const AGENDA: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
+const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
+
+/// Keys of [`META`].
+const FORMAT: &str = "format";
+const COUNTERS: &str = "counters";
+const HOSTS: &str = "hosts";
+const APPLIED: &str = "applied";
+const CHECKPOINT: &str = "checkpoint";
+
+/// The tables. redb locks the file, so that only one process uses it.
+pub struct Store {
+    database: Database,
+}
+
+/// A log position in its stored form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Position {
+    term: u64,
+    node: u64,
+    index: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct CheckpointRow {
+    position: Option<Position>,
+    membership: json::Hex,
+}
+
+/// The content of the tables when they were opened.
+pub struct Loaded {
+    /// The state.
+    pub state: MetaState,
+    /// The last log position that the state includes.
+    pub applied: Option<LogPosition>,
+    /// The last recorded checkpoint.
+    pub checkpoint: Checkpoint,
+}
+
+impl Store {
+    /// Opens the tables, or creates empty ones.
+    ///
+    /// # Errors
+    /// If the file can not be read or written, another process uses it, or its format is unknown.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let database = Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create(path)
+            .map_err(|error| failed(&format!("can not open the tables: path={}", path.display()), error))?;
+        let store = Self { database };
+        store.prepare()?;
+        Ok(store)
+    }
+
+    fn prepare(&self) -> io::Result<()> {
+        let write = self.begin()?;
+        {
+            let meta = write.open_table(META).map_err(|e| failed("tables", e))?;
+            let known = meta.get(FORMAT).map_err(|e| failed("tables", e))?.map(|row| row.value().to_vec());
+            if let Some(row) = known {
+                check_format(serde_json::from_slice(&row)?)?;
+            }
+            // Create all tables now, so that reads find them.
+            write.open_table(VOLUMES).map_err(|e| failed("tables", e))?;
+            write.open_table(SEGMENTS).map_err(|e| failed("tables", e))?;
+            write.open_table(DELETIONS).map_err(|e| failed("tables", e))?;
+            write.open_table(CHUNKSERVERS).map_err(|e| failed("tables", e))?;
+            write.open_table(COPYSETS).map_err(|e| failed("tables", e))?;
+            write.open_table(SNAPSHOTS).map_err(|e| failed("tables", e))?;
+            write.open_table(ERRANDS).map_err(|e| failed("tables", e))?;
+            write.open_table(AGENDA).map_err(|e| failed("tables", e))?;
+            write.open_table(AUDIT).map_err(|e| failed("tables", e))?;
+        }
+        commit(write)
+    }
+
+    /// Reads the whole state.
+    ///
+    /// # Errors
+    /// If the disk fails or a row is damaged.
+    pub fn load(&self) -> io::Result<Loaded> {
+        let reading = self.reading()?;
+        let mut loading = Loading::default();
+        reading.rows(|key, row| loading.put(key, row).map_err(io::Error::other))?;
+        let state = loading.finish().map_err(io::Error::other)?;
+        Ok(Loaded { state, applied: reading.applied()?, checkpoint: self.checkpoint()? })
+    }
+
+    /// The last recorded checkpoint.
+    ///
+    /// # Errors
+    /// If the disk fails or the row is damaged.
+    pub fn checkpoint(&self) -> io::Result<Checkpoint> {
+        let Some(row) = self.reading()?.meta::<CheckpointRow>(CHECKPOINT)? else {
+            return Ok(Checkpoint::default());
+        };
+        Ok(Checkpoint { position: row.position.map(Into::into), membership: row.membership.0.into() })
+    }
+
+    /// The tables as they are now.
+    pub(crate) fn reading(&self) -> io::Result<Reading> {
+        self.database.begin_read().map(Reading).map_err(unread)
+    }
+
+    /// Writes changed rows in the format of `level`, and the log position that they include. `None` removes a row. Durable when this
+    /// returns.
+    ///
+    /// # Errors
+    /// If the disk fails. Then nothing was written.
+    pub fn record(
+        &self,
+        rows: &[(Key, Option<Vec<u8>>)],
+        applied: LogPosition,
+        level: Level,
+    ) -> io::Result<()> {
+        let write = self.begin()?;
+        let all = || -> Result<(), redb::Error> {
+            put_format(&write, level)?;
+            put(&write, rows.iter().map(|(key, row)| (*key, row.as_ref())))?;
+            put_applied(&write, Some(applied))
+        };
+        all().map_err(|e| failed("tables", e))?;
+        commit(write)
+    }
+
+    /// Records a checkpoint. Durable when this returns.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn record_checkpoint(&self, checkpoint: &Checkpoint) -> io::Result<()> {
+        let row = CheckpointRow {
+            position: checkpoint.position.map(Into::into),
+            membership: json::Hex(checkpoint.membership.to_vec()),
+        };
+        let row = serde_json::to_vec(&row)?;
+        let write = self.begin()?;
+        put_meta(&write, CHECKPOINT, &row).map_err(|e| failed("tables", e))?;
+        commit(write)
+    }
+
+    /// Replaces all rows in one transaction. Durable when this returns.
+    ///
+    /// # Errors
+    /// If the disk fails. Then the old rows are still there.
+    pub fn replace(&self, state: &MetaState, applied: Option<LogPosition>) -> io::Result<()> {
+        let write = self.begin()?;
+        let all = || -> Result<(), redb::Error> {
+            write.open_table(META)?.remove(HOSTS)?;
+            write.delete_table(VOLUMES)?;
+            write.delete_table(SEGMENTS)?;
+            write.delete_table(DELETIONS)?;
+            write.delete_table(CHUNKSERVERS)?;
+            write.delete_table(COPYSETS)?;
+            write.delete_table(SNAPSHOTS)?;
+            write.delete_table(ERRANDS)?;
+            write.delete_table(AGENDA)?;
+            write.delete_table(AUDIT)?;
+            put_format(&write, state.format_level())?;
+            put(&write, state.keys().map(|key| (key, state.row(key))))?;
+            put_applied(&write, applied)
+        };
+        all().map_err(|e| failed("tables", e))?;
+        commit(write)
+    }
+
+    fn begin(&self) -> io::Result<WriteTransaction> {
+        self.database.begin_write().map_err(|e| failed("can not write the tables", e))
+    }
+}
+
+/// The tables at one moment. Later writes neither show here nor wait.
+pub(crate) struct Reading(ReadTransaction);
+
+impl Reading {
+    /// The last log position that the rows include.
+    pub(crate) fn applied(&self) -> io::Result<Option<LogPosition>> {
+        Ok(self.meta::<Position>(APPLIED)?.map(Into::into))
+    }
+
+    /// The newest format that a row may have.
+    pub(crate) fn format(&self) -> io::Result<u32> {
+        Ok(self.meta(FORMAT)?.unwrap_or(FORMATS.at(Level::FIRST)))
+    }
+
+    /// Shows each row to `visit`, in the order of the keys.
+    pub(crate) fn rows(&self, mut visit: impl FnMut(Key, &[u8]) -> io::Result<()>) -> io::Result<()> {
+        for (key, name) in [(Key::Counters, COUNTERS), (Key::Hosts, HOSTS)] {
+            if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
+                visit(key, row.value())?;
+            }
+        }
+        self.each(VOLUMES, |id, row| visit(Key::Volume(VolumeId::new(id)), row))?;
+        self.each(SEGMENTS, |(id, index), row| {
+            visit(Key::Segment(VolumeId::new(id), SegmentIndex::new(index)), row)
+        })?;
+        self.each(DELETIONS, |id, row| visit(Key::Deletion(VolumeId::new(id)), row))?;
+        self.each(CHUNKSERVERS, |id, row| visit(Key::Chunkserver(ChunkserverId::new(id)), row))?;
+        self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))?;
+        self.each(SNAPSHOTS, |(id, era), row| visit(Key::Snapshot(SnapshotId::new(id, era)), row))?;
+        self.each(ERRANDS, |id, row| visit(Key::Errands(VolumeId::new(id)), row))?;
+        self.each(AGENDA, |id, row| visit(Key::Agenda(RowId(id)), row))?;
+        self.each(AUDIT, |number, row| visit(Key::Audit(number), row))
+    }
+
+    fn each<K: redb::Key + 'static>(
+        &self,
+        table: TableDefinition<K, &'static [u8]>,
+        mut visit: impl FnMut(K::SelfType<'_>, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for entry in self.0.open_table(table).map_err(unread)?.iter().map_err(unread)? {
+            let (key, row) = entry.map_err(unread)?;
+            visit(key.value(), row.value())?;
+        }
+        Ok(())
+    }
+
+    fn meta<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+        let table = self.0.open_table(META).map_err(unread)?;
+        Ok(table.get(name).map_err(unread)?.map(|row| serde_json::from_slice(row.value())).transpose()?)
+    }
+}
+
+/// Refuses a format that only a newer build can read.
+pub(crate) fn check_format(format: u32) -> io::Result<()> {
+    FORMATS.read(format).map(drop).ok_or_else(|| {
+        io::Error::other(format!(
+            "tables of an unknown format, start the newer binary that wrote them: format={format} known={FORMATS:?}"
+        ))
+    })
+}
+
+fn put(
+    write: &WriteTransaction,
+    rows: impl Iterator<Item = (Key, Option<impl AsRef<[u8]>>)>,
+) -> Result<(), redb::Error> {
+    let mut volumes = write.open_table(VOLUMES)?;
+    let mut segments = write.open_table(SEGMENTS)?;
+    let mut deletions = write.open_table(DELETIONS)?;
+    let mut chunkservers = write.open_table(CHUNKSERVERS)?;
+    let mut copysets = write.open_table(COPYSETS)?;
+    let mut snapshots = write.open_table(SNAPSHOTS)?;
+    let mut errands = write.open_table(ERRANDS)?;
+    let mut agenda = write.open_table(AGENDA)?;
+    let mut audit = write.open_table(AUDIT)?;
+    for (key, row) in rows {
+        let row = row.as_ref().map(AsRef::as_ref);
+        match key {
+            Key::Counters => {
+                if let Some(row) = row {
+                    put_meta(write, COUNTERS, row)?;
+                }
+            }
+            Key::Hosts => put_row(&mut write.open_table(META)?, HOSTS, row)?,
+            Key::Volume(id) => put_row(&mut volumes, id.get(), row)?,
+            Key::Segment(id, index) => put_row(&mut segments, (id.get(), index.get()), row)?,
+            Key::Deletion(id) => put_row(&mut deletions, id.get(), row)?,
+            Key::Chunkserver(id) => put_row(&mut chunkservers, id.get(), row)?,
+            Key::Copyset(id) => put_row(&mut copysets, id.get(), row)?,
+            Key::Snapshot(id) => put_row(&mut snapshots, (id.volume.get(), id.era.get()), row)?,
+            Key::Errands(id) => put_row(&mut errands, id.get(), row)?,
+            Key::Agenda(id) => put_row(&mut agenda, id.0, row)?,
+            Key::Audit(number) => put_row(&mut audit, number, row)?,
+        }
+    }
+    Ok(())
+}
+
+fn put_row<'k, K>(
+    table: &mut redb::Table<'_, K, &'static [u8]>,
+    key: impl std::borrow::Borrow<K::SelfType<'k>>,
+    row: Option<&[u8]>,
+) -> Result<(), redb::Error>
+where
+    K: redb::Key + 'static,
+{
+    match row {
+        Some(row) => table.insert(key, row).map(drop)?,
+        None => table.remove(key).map(drop)?,
+    }
+    Ok(())
+}
+
+fn put_meta(write: &WriteTransaction, name: &str, row: &[u8]) -> Result<(), redb::Error> {
+    write.open_table(META)?.insert(name, row)?;
+    Ok(())
+}
+
+/// Stores the format, so that an older build does not read rows of a newer one.
+fn put_format(write: &WriteTransaction, level: Level) -> Result<(), redb::Error> {
+    let row = serde_json::to_vec(&FORMATS.at(level)).expect("a number can be written");
+    put_meta(write, FORMAT, &row)
+}
+
+fn put_applied(write: &WriteTransaction, applied: Option<LogPosition>) -> Result<(), redb::Error> {
+    let Some(applied) = applied else {
+        write.open_table(META)?.remove(APPLIED)?;
+        return Ok(());
+    };
+    let row = serde_json::to_vec(&Position::from(applied)).expect("three numbers can be written");
+    put_meta(write, APPLIED, &row)
+}
+
+fn commit(write: WriteTransaction) -> io::Result<()> {
+    write.commit().map_err(|e| failed("can not write the tables", e))
+}
+
+fn unread(error: impl Into<redb::Error>) -> io::Error {
+    failed("can not read the tables", error)
+}
+
+fn failed(what: &str, error: impl Into<redb::Error>) -> io::Error {
+    match error.into() {
+        redb::Error::Io(error) => error,
+        error => io::Error::other(format!("{what}: error={error}")),
+    }
+}
+
+impl From<LogPosition> for Position {
+    fn from(LogPosition { term, node, index }: LogPosition) -> Self {
+        Self { term, node, index }
+    }
+}
+
+impl From<Position> for LogPosition {
+    fn from(Position { term, node, index }: Position) -> Self {
+        Self { term, node, index }
+    }
+}

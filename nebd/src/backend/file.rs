@@ -1,0 +1,414 @@
+//! A local file that the gateway has lent. This thread reads and writes it directly, with or without a gateway.
+//!
+//! Used by the event loop and by vhost workers; each has its own. [`uring`] is the fast way to the disk. [`threads`] do what io_uring
+//! cannot, and everything if the kernel does not offer io_uring. Must not know: NBD, virtio, sockets.
+//!
+//! `no_late_duplicate`: requests that use the same pages run one after the other if one of them changes the pages. A disconnected NBD
+//! client may leave a write under way; the next client's write to the same place must come after it. The page cache works on whole pages,
+//! so a small write through it could restore old bytes if it ran together with a direct write to the same page. `complete_once`: a
+//! request ends once. `bounded`: by the in-flight table, which holds the same requests.
+
+mod requests;
+#[cfg(test)]
+mod tests;
+pub mod threads;
+pub mod uring;
+
+use crate::sys::poller::Poller;
+use requests::{Flight, Flights};
+use rustix::event::epoll::EventFlags;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use spline_file::{Disk, DiskError, Done, RawPiece, is_full};
+use spline_link::{Loan, Shown};
+use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use threads::{Job, Threads};
+use uring::Ring;
+
+/// Requests that are submitted together. The disk starts on the first of a burst while the others are prepared.
+const BURST: usize = 8;
+/// Bytes after which completions are looked for. Data from the page cache is copied at once, and should be passed on while it is still in
+/// the processor's cache.
+const BURST_BYTES: u64 = 1 << 20;
+/// Longest write that this thread may copy into the page cache itself. A longer copy could hold up other requests when the disk does not
+/// keep up.
+const COPIED_MAX: u64 = 64 << 10;
+/// Most such writes that this thread copies together, if nothing else is under way. Waking another thread would take longer. More writes
+/// are worth it: this thread can then receive requests and send replies meanwhile.
+const COPIED_TOGETHER: usize = 4;
+
+/// The end of a request.
+#[derive(Debug)]
+pub struct Ended {
+    /// The request.
+    pub id: RequestId,
+    /// The result of the request, or the fault for the guest.
+    pub result: Result<Done, Fault>,
+}
+
+/// The file, and the pipe that tells gateways whether requests may still be running ([`Loan`]).
+#[derive(Debug)]
+struct File {
+    disk: Disk,
+    watch: OwnedFd,
+    _alive: OwnedFd,
+}
+
+/// One thread's access to the lent file, if there is one. `K` keeps the memory of a request mapped.
+#[derive(Debug)]
+pub struct Lent<K> {
+    volume: String,
+    ring: Option<Ring>,
+    threads: Threads,
+    file: Option<Arc<File>>,
+    flights: Flights<K>,
+    /// Number of requests that other threads carry out.
+    helped: usize,
+    damage_told: bool,
+    /// The flush that runs, and other flushes that end with it. Only one runs at a time, because the kernel reports lost data to only one
+    /// of them.
+    syncing: Option<(u32, Vec<u32>)>,
+    /// Flushes that came after that one had begun.
+    late: Vec<u32>,
+    /// Kept for its memory.
+    answers: Vec<(u32, i32)>,
+    /// Number and bytes of requests that were not submitted yet.
+    begun: (usize, u64),
+    /// Short writes through the page cache that were not submitted yet.
+    short: Vec<u32>,
+    /// Requests that ended without the kernel.
+    ended: Vec<Ended>,
+}
+
+impl<K> Lent<K> {
+    /// Without a file. `ring` was made before this process confined itself; `None` if io_uring is not available.
+    ///
+    /// # Errors
+    /// If there is no descriptor left.
+    pub fn new(volume: String, ring: Option<Ring>, poller: &Poller, token: u64) -> io::Result<Self> {
+        let threads = Threads::new()?;
+        // Edge-triggered: completions are looked for in every turn, so events only need to wake the thread.
+        let flags = EventFlags::IN | EventFlags::ET;
+        poller.add(threads.bell(), token, flags)?;
+        if let Some(ring) = &ring {
+            poller.add(ring.as_fd(), token, flags)?;
+        }
+        Ok(Self {
+            volume,
+            ring,
+            threads,
+            file: None,
+            flights: Flights::default(),
+            helped: 0,
+            damage_told: false,
+            syncing: None,
+            late: Vec::new(),
+            answers: Vec::new(),
+            begun: (0, 0),
+            short: Vec::new(),
+            ended: Vec::new(),
+        })
+    }
+
+    /// Whether this thread has a file.
+    pub fn is_there(&self) -> bool {
+        self.file.is_some()
+    }
+
+    /// Whether a sync of the file has failed.
+    pub fn is_damaged(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.disk.is_damaged())
+    }
+
+    /// Whether a sync has failed since the last call. Returns true once for each file.
+    pub fn has_bad_news(&mut self) -> bool {
+        self.is_damaged() && !std::mem::replace(&mut self.damage_told, true)
+    }
+
+    /// Takes a file over from the gateway.
+    ///
+    /// # Errors
+    /// If the descriptors are not a file's, or the kernel refuses.
+    pub fn take(&mut self, loan: Loan) -> io::Result<()> {
+        let Loan { watch, alive, buffered, syncs, direct } = loan;
+        let disk = Disk::new(buffered, direct, syncs)?;
+        if let Some(ring) = &mut self.ring
+            && let Err(error) = ring.attach(&disk, alive.as_fd())
+        {
+            tracing::warn!(volume = %self.volume, %error, "io_uring refuses the file, threads serve it");
+            self.ring = None;
+        }
+        let ring = self.ring.is_some();
+        let direct = disk.direct.is_some();
+        tracing::info!(volume = %self.volume, ring, direct, "nebd reads and writes the volume's file directly");
+        self.damage_told = false;
+        self.file = Some(Arc::new(File { disk, watch, _alive: alive }));
+        Ok(())
+    }
+
+    /// What the next gateway needs to recognise the file.
+    ///
+    /// # Errors
+    /// If there is no descriptor left.
+    pub fn shown(&self) -> io::Result<Option<Shown>> {
+        let Some(file) = &self.file else { return Ok(None) };
+        let access = rustix::fs::fcntl_getfl(&file.disk.buffered)? & OFlags::ACCMODE;
+        let writes = access == OFlags::RDWR;
+        let buffered = writes.then(|| file.disk.buffered.try_clone()).transpose()?;
+        Ok(Some(Shown { watch: file.watch.try_clone()?, buffered }))
+    }
+
+    /// Closes the file. No request may be under way.
+    pub fn give_back(&mut self) {
+        debug_assert!(self.is_idle());
+        if let Some(ring) = &mut self.ring {
+            ring.detach();
+        }
+        self.file = None;
+    }
+
+    /// Whether no request is under way.
+    pub fn is_idle(&self) -> bool {
+        self.flights.count() == 0 && self.ended.is_empty()
+    }
+
+    /// Whether a request can begin now. If not, it must wait for another one that uses the same pages.
+    pub fn may_begin(&self, request: &BlockRequest) -> bool {
+        self.flights.may_take(request.op, request.range)
+    }
+
+    /// The file, if a read can take all its data from the page cache.
+    pub fn cached(&self, range: ByteRange) -> Option<BorrowedFd<'_>> {
+        self.file.as_ref()?.disk.cached(range)
+    }
+
+    /// Begins a request for which [`may_begin`](Self::may_begin) is true. `pieces` is its memory, as long as the range of a read or
+    /// write; `keep` keeps that memory mapped. [`submit`](Self::submit) starts the request. Returns false if completions should be taken
+    /// before more requests begin.
+    pub fn begin(
+        &mut self,
+        request: &BlockRequest,
+        pieces: impl IntoIterator<Item = RawPiece>,
+        keep: K,
+    ) -> bool {
+        self.prepare(request, pieces, keep);
+        self.begun.0 += 1;
+        self.begun.1 += if request.op.carries_data() { request.range.length() } else { 0 };
+        let (count, bytes) = self.begun;
+        if count >= BURST || bytes >= BURST_BYTES {
+            self.submit();
+        }
+        bytes < BURST_BYTES || !self.has_landed()
+    }
+
+    fn prepare(&mut self, request: &BlockRequest, pieces: impl IntoIterator<Item = RawPiece>, keep: K) {
+        let Some(file) = &self.file else { return debug_assert!(false, "a request without a file") };
+        if file.disk.is_damaged() && (request.op.modifies() || request.op == BlockOp::Flush) {
+            return self.end(request.id, Err(DiskError::Damaged));
+        }
+        let slot = self.flights.add(request, pieces, keep);
+        match request.op {
+            BlockOp::Flush => self.sync(slot),
+            BlockOp::Write
+                if request.range.length() <= COPIED_MAX
+                    && self.ring.is_some()
+                    && !file.disk.takes_direct(request.range, &self.flights[slot].pieces) =>
+            {
+                self.short.push(slot);
+            }
+            _ => self.start(slot),
+        }
+    }
+
+    /// Syncs the file for a flush, or for a write that must be durable. One at a time.
+    fn sync(&mut self, slot: u32) {
+        match self.syncing {
+            Some(_) => self.late.push(slot),
+            None => {
+                self.syncing = Some((slot, Vec::new()));
+                self.start(slot);
+            }
+        }
+    }
+
+    /// Starts a request: by io_uring or on another thread.
+    fn start(&mut self, slot: u32) {
+        let Some(file) = &self.file else { return };
+        let flight = &mut self.flights[slot];
+        let BlockRequest { op, range, .. } = flight.request;
+        let direct = op.carries_data() && file.disk.takes_direct(range, &flight.pieces);
+        if !direct {
+            // Of several durable writes through the page cache, the kernel tells only one that data was lost.
+            flight.sync_after();
+        }
+        let is_quick = op == BlockOp::Flush || (op.carries_data() && !range.is_empty());
+        let may_begin = is_quick
+            && (op != BlockOp::Write || {
+                flight.part = file.disk.begin_write(range, direct);
+                flight.part.is_some()
+            });
+        match &mut self.ring {
+            Some(ring) if may_begin && ring.takes_more() => {
+                // SAFETY: the memory is the flight's, which stays until the kernel or a thread has ended it.
+                unsafe { ring.push(slot, flight, direct) };
+            }
+            _ => self.help(slot),
+        }
+    }
+
+    /// Carries out a short write through the page cache.
+    fn copy(&mut self, slot: u32) {
+        let Some(file) = &self.file else { return };
+        let flight = &mut self.flights[slot];
+        flight.sync_after();
+        let range = flight.request.range;
+        flight.part = file.disk.begin_write(range, false);
+        if flight.part.is_none() {
+            return self.help(slot);
+        }
+        // SAFETY: the memory is the flight's, and nobody refers to a guest's memory.
+        let written = unsafe { file.disk.carry_out(BlockOp::Write, range, false, &flight.pieces) };
+        self.finish(slot, written);
+    }
+
+    /// Gives a request to another thread.
+    fn help(&mut self, slot: u32) {
+        if let Some(file) = &self.file {
+            self.helped += 1;
+            let flight = &mut self.flights[slot];
+            // The thread waits until it may write.
+            flight.part = None;
+            // The thread must not sync the file while io_uring does.
+            flight.sync_after();
+            self.threads.give(Job::new(slot, &self.flights[slot], file));
+        }
+    }
+
+    /// Submits the requests that have begun.
+    pub fn submit(&mut self) {
+        self.begun = (0, 0);
+        let mut short = std::mem::take(&mut self.short);
+        let is_copied = short.len() <= COPIED_TOGETHER && self.flights.count() == short.len();
+        for slot in short.drain(..) {
+            if is_copied { self.copy(slot) } else { self.start(slot) }
+        }
+        self.short = short;
+        let Some(ring) = &mut self.ring else { return };
+        let Err(error) = ring.submit() else { return };
+        // Threads take the requests that io_uring has not taken, and all later ones. io_uring may still finish the requests that it has.
+        tracing::error!(volume = %self.volume, %error, "io_uring failed, threads serve the file from now on");
+        ring.unsent().into_iter().for_each(|slot| self.help(slot));
+    }
+
+    /// Whether any request has ended.
+    pub fn has_landed(&mut self) -> bool {
+        !self.ended.is_empty()
+            || self.ring.as_mut().is_some_and(Ring::has_landed)
+            || (self.helped > 0 && self.threads.has_landed())
+    }
+
+    /// Takes the requests that have ended.
+    pub fn land(&mut self, ended: &mut Vec<Ended>) {
+        let mut answers = std::mem::take(&mut self.answers);
+        answers.extend(self.ring.iter_mut().flat_map(Ring::completions));
+        for (slot, answer) in answers.drain(..) {
+            let (Some(flight), Some(file)) = (self.flights.get(slot), &self.file) else {
+                tracing::error!(volume = %self.volume, slot, "io_uring completed an unknown operation");
+                continue;
+            };
+            match judge(flight, answer, &file.disk) {
+                Judged::Ended(result) => self.finish(slot, result),
+                Judged::Again => self.help(slot),
+            }
+        }
+        self.answers = answers;
+        if self.helped > 0 {
+            for (slot, result) in self.threads.take() {
+                self.helped -= 1;
+                self.finish(slot, result);
+            }
+        }
+        ended.append(&mut self.ended);
+    }
+
+    fn finish(&mut self, slot: u32, result: Result<Done, DiskError>) {
+        let flight = &mut self.flights[slot];
+        if std::mem::take(&mut flight.syncs_after) && result.is_ok() {
+            flight.request.op = BlockOp::Flush;
+            flight.part = None;
+            self.sync(slot);
+            return self.submit();
+        }
+        let id = flight.request.id;
+        self.flights.remove(slot);
+        match self.syncing.take_if(|(syncing, _)| *syncing == slot) {
+            Some((_, others)) => self.synced(id, others, result),
+            None => self.end(id, result),
+        }
+    }
+
+    /// Ends a flush and all that waited for it. Flushes that came after it had begun need another sync.
+    fn synced(&mut self, id: RequestId, others: Vec<u32>, result: Result<Done, DiskError>) {
+        // The kernel may have reported the lost data to another thread of this process.
+        let result = if self.is_damaged() { result.and(Err(DiskError::Damaged)) } else { result };
+        for slot in others {
+            let id = self.flights[slot].request.id;
+            self.flights.remove(slot);
+            self.end(id, result.clone());
+        }
+        self.end(id, result);
+        if let Some(next) = self.late.pop() {
+            self.syncing = Some((next, std::mem::take(&mut self.late)));
+            self.start(next);
+            self.submit();
+        }
+    }
+
+    fn end(&mut self, id: RequestId, result: Result<Done, DiskError>) {
+        self.ended.push(Ended { id, result: told(result, &self.volume) });
+    }
+}
+
+/// The meaning of the kernel's answer to an operation.
+enum Judged {
+    Ended(Result<Done, DiskError>),
+    /// A thread repeats the whole operation: it was interrupted or incomplete, or needs another system call.
+    Again,
+}
+
+fn judge<K>(flight: &Flight<K>, answer: i32, disk: &Disk) -> Judged {
+    let BlockRequest { op, range, fua, .. } = flight.request;
+    if answer >= 0 && (op == BlockOp::Flush || answer as u64 == range.length()) {
+        return Judged::Ended(Ok(Done { moved: range.length(), extents: Vec::new() }));
+    }
+    if answer >= 0 {
+        return Judged::Again;
+    }
+    let error = Errno::from_raw_os_error(-answer);
+    let must_sync = op == BlockOp::Flush || (op == BlockOp::Write && fua);
+    // The kernel tried nothing, or the request itself is invalid. For a sync, any error except these two may be the only report of lost
+    // data.
+    let harmless = matches!(error, Errno::INTR | Errno::CANCELED)
+        || (op != BlockOp::Flush
+            && matches!(error, Errno::AGAIN | Errno::INVAL | Errno::FAULT | Errno::NOMEM));
+    if !must_sync || harmless || (op == BlockOp::Write && is_full(error)) {
+        return Judged::Again;
+    }
+    // A second sync could succeed although data is missing.
+    disk.damage();
+    Judged::Ended(Err(DiskError::Failed { what: op.name(), error }))
+}
+
+/// Turns an error into the fault for the guest, and logs it.
+fn told(result: Result<Done, DiskError>, volume: &str) -> Result<Done, Fault> {
+    result.map_err(|error| {
+        let fault = error.fault();
+        if fault == Fault::Internal {
+            tracing::error!(%volume, %error, "request to the volume's file failed");
+        }
+        fault
+    })
+}

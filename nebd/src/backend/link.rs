@@ -1,0 +1,589 @@
+//! The link to the gateway: connects, says hello, decides what a lost link means, and reconnects for ever.
+//!
+//! Used by the event loop and by vhost workers; each has its own link. Requests of NBD clients travel over it through
+//! [`nbd::ringed`](crate::frontend::nbd::ring_transport), those of guests through
+//! [`vhost::ringed`](crate::frontend::vhost::ring_transport). If the gateway has lent the volume's file, the link carries no requests
+//! ([`lent_file`]). Must not know: NBD, virtio, requests.
+//!
+//! `replay_before_new`: when a link is lost, its owner makes the in-flight table send all unanswered requests again, oldest first, before
+//! new ones.
+
+pub mod frames;
+pub mod lent_file;
+#[cfg(test)]
+mod tests;
+
+use crate::backend::inflight::Limits;
+use crate::backend::takeover::Takeover;
+use crate::frontend::device::Known;
+use crate::sandbox::porter::{self, Answer};
+use crate::sys::poller::Poller;
+use crate::sys::socket;
+use rustix::event::epoll::EventFlags;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use spline_link::ring::NebdRing;
+use spline_link::{
+    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header, Hello,
+    LinkError, Loan, Message, Mode, Refusal, Refused, Shown, Welcome, passing,
+};
+use spline_types::{Epoch, OnUnavailable, RequestId};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use thiserror::Error;
+
+/// First wait after a failed attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+/// How long a gateway usually takes to restart. Until then the wait between attempts does not grow, because an attempt costs only a few
+/// system calls.
+const RESTART_TIME: Duration = Duration::from_secs(2);
+/// A link lost sooner than this after its welcome counts as a failed attempt. Otherwise a gateway that accepts links but cannot serve
+/// them would be asked without pause.
+const SETTLED: Duration = Duration::from_secs(1);
+/// Longest wait between attempts. A guest should not wait much longer than the gateway takes to start.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Longest wait for a welcome. When a link resumes, the gateway first finishes the old link's requests and may have to ask for the lease.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest wait for a gateway to close the link after it has announced that it leaves. Its own drain limit is 2 s.
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of one read while a welcome is awaited: more than the largest welcome.
+const GREETING_BYTES: usize = 4096;
+/// Longest wait for the gateway to give the volume back. If it takes longer, the gateway still gives it back, or its lease runs out.
+const PARTING_LIMIT: Duration = Duration::from_secs(5);
+
+/// Why a link ended.
+#[derive(Debug, Error)]
+pub enum LinkDown {
+    /// Nobody listens, or the socket failed.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// The gateway closed it.
+    #[error("closed by the gateway")]
+    Closed,
+    /// The gateway broke the link's protocol.
+    #[error("gateway broke the link's protocol: {0}")]
+    Contract(#[from] LinkError),
+    /// The gateway answered a request that it had not been sent, or gave an answer that does not fit the request.
+    #[error("gateway gave a wrong answer: request={0}")]
+    WrongAnswer(RequestId),
+    /// The gateway sent no welcome, or did not close the link after it announced that it leaves.
+    #[error("gateway did not answer in time")]
+    Timeout,
+    /// The gateway refused the hello.
+    #[error("gateway refuses the volume: {}", .0.text)]
+    Refused(Refused),
+    /// The gateway accepted no ring and lent no file, so requests have no way.
+    #[error("gateway did not accept the shared memory for requests, it may have no descriptors left")]
+    NoRing,
+    /// A newer session holds the volume.
+    #[error("a newer session holds the volume")]
+    Lost,
+    /// The gateway has its file back, as it asked.
+    #[error("the gateway asked for the volume's file back")]
+    Recalled,
+}
+
+/// What the link's owner does after a link ended.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Next {
+    /// Nothing: the link reconnects by itself.
+    Retry,
+    /// End nebd with this message: the volume is not available.
+    GiveUp(String),
+    /// Fail all unanswered requests as fenced: another gateway has taken the volume.
+    Fenced,
+}
+
+#[derive(Debug)]
+enum State {
+    Down { retry_at: Instant },
+    Greeting { socket: OwnedFd, deadline: Instant, ring: Option<Box<NebdRing>>, asked: Option<Asked> },
+    Up { socket: OwnedFd, since: Instant, leaving: Option<Instant> },
+    Ended,
+}
+
+/// A hello that the porter says. Until it has answered, the link's socket leads to the porter.
+#[derive(Debug)]
+struct Asked {
+    answer: Answer,
+    /// Where the socket that leads to the gateway is to be watched.
+    poller: Poller,
+    token: u64,
+}
+
+/// The error for a frame that a gateway must not send on this kind of link.
+pub fn not_ours(message: &Message) -> LinkDown {
+    let kind = Header::bare(message.clone()).encode()[4];
+    LinkError::Unknown { field: "kind", value: kind.into() }.into()
+}
+
+/// Waits until the other side has closed `socket`. Ignores what it sends before.
+fn wait_for_end(socket: &OwnedFd) -> io::Result<()> {
+    let deadline = Instant::now() + PARTING_LIMIT;
+    loop {
+        // poll() always reports a closed socket, also when no events are asked for.
+        let mut wanted = [PollFd::new(socket, PollFlags::empty())];
+        let left = deadline.saturating_duration_since(Instant::now());
+        match poll(&mut wanted, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
+            Ok(0) => return Err(io::ErrorKind::TimedOut.into()),
+            Ok(_) => return Ok(()),
+            Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// The link. Owned by one thread.
+#[derive(Debug)]
+pub struct Link {
+    path: PathBuf,
+    hello: Hello,
+    state: State,
+    /// The incomplete welcome; afterwards the bytes that followed it.
+    greeting: Vec<u8>,
+    window: Limits,
+    on_unavailable: OnUnavailable,
+    /// A gateway has served the volume at some time.
+    served: bool,
+    backoff: Duration,
+    down_since: Instant,
+    /// The ring of a link that has just come up, until the owner takes it.
+    ring: Option<Box<NebdRing>>,
+    /// Descriptors that came with the welcome.
+    came: Vec<OwnedFd>,
+    /// The file that the gateway has lent, until the owner takes it.
+    loan: Option<Loan>,
+    /// Set while this thread has the volume's file: what each new gateway is shown. A gateway can then end the service of the volume only
+    /// by recalling the file.
+    shown: Option<Shown>,
+    /// The last logged reason for a failed attempt. Each reason is logged once.
+    told: Option<String>,
+    /// For the destination of a migration.
+    takeover: Option<Arc<Takeover>>,
+    /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway is not asked all the time.
+    hurried: bool,
+}
+
+impl Link {
+    /// A link that connects to the socket at `path` on its first tick.
+    pub fn new(path: PathBuf, hello: Hello, now: Instant) -> Self {
+        Self {
+            path,
+            state: State::Down { retry_at: now },
+            greeting: Vec::new(),
+            window: Limits { requests: 1, bytes: 0 },
+            on_unavailable: OnUnavailable::Wait,
+            // A known identity was learned over another link, from a gateway that served the volume.
+            served: hello.identity.is_some(),
+            backoff: BACKOFF_MIN,
+            down_since: now,
+            ring: None,
+            came: Vec::new(),
+            loan: None,
+            shown: None,
+            told: None,
+            takeover: None,
+            hurried: false,
+            hello,
+        }
+    }
+
+    /// Makes this one of the links of an export that may take its volume over.
+    #[must_use]
+    pub fn sharing(self, takeover: Option<Arc<Takeover>>) -> Self {
+        Self { takeover, ..self }
+    }
+
+    /// Whether the link carries requests.
+    pub fn is_up(&self) -> bool {
+        matches!(self.state, State::Up { .. })
+    }
+
+    /// Whether the welcome is awaited.
+    pub fn is_greeting(&self) -> bool {
+        matches!(self.state, State::Greeting { .. })
+    }
+
+    /// The socket, while the link carries requests.
+    pub fn socket(&self) -> Option<BorrowedFd<'_>> {
+        match &self.state {
+            State::Up { socket, .. } => Some(socket.as_fd()),
+            _ => None,
+        }
+    }
+
+    /// The limit for requests on the link. `None` while there is no link or the gateway is leaving.
+    pub fn window(&self) -> Option<Limits> {
+        matches!(self.state, State::Up { leaving: None, .. }).then_some(self.window)
+    }
+
+    /// Whether the config asks for read-only access.
+    pub fn is_read_only(&self) -> bool {
+        self.hello.read_only
+    }
+
+    /// Reconnects after the volume was lost. The hello opens the volume anew instead of resuming, because no request is left to be
+    /// replayed. It still carries the volume's identity, because guests know that volume.
+    pub fn reopen(&mut self, now: Instant) {
+        self.hello.mode = Mode::Open;
+        self.hello.force = false;
+        self.hello.features &= !FEATURE_WAITS;
+        self.backoff = BACKOFF_MIN;
+        self.down_since = now;
+        self.state = State::Down { retry_at: now };
+    }
+
+    /// When [`tick`](Self::tick) has something to do.
+    pub fn deadline(&self) -> Option<Instant> {
+        match &self.state {
+            State::Down { retry_at } => Some(*retry_at),
+            State::Greeting { deadline, .. } => Some(*deadline),
+            State::Up { leaving, .. } => *leaving,
+            State::Ended => None,
+        }
+    }
+
+    /// The session of the last welcome, and its volume. `None` before the first.
+    pub fn known(&self) -> Option<Known> {
+        match (self.hello.mode, self.hello.identity) {
+            (Mode::Resume { epoch }, Some(identity)) => {
+                Some(Known { epoch: epoch.get(), identity: identity.parts() })
+            }
+            _ => None,
+        }
+    }
+
+    /// What happens to requests while the volume can not be served.
+    pub fn on_unavailable(&self) -> OnUnavailable {
+        self.on_unavailable
+    }
+
+    /// Since when requests have been waiting, and how long they may wait. `None` while the link is up, or if they may wait for ever.
+    pub fn patience(&self) -> Option<(Instant, Duration)> {
+        match (&self.state, self.on_unavailable) {
+            (State::Down { .. } | State::Greeting { .. }, OnUnavailable::FailAfter(limit))
+                if self.shown.is_none() =>
+            {
+                Some((self.down_since, limit))
+            }
+            _ => None,
+        }
+    }
+
+    /// Acts on deadlines: connects again, or gives up on a silent gateway. `has_changes` tells whether a client waits for a change.
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`fail`](Self::fail).
+    pub fn tick(
+        &mut self,
+        now: Instant,
+        poller: &Poller,
+        token: u64,
+        has_changes: impl FnOnce() -> bool,
+    ) -> Result<(), LinkDown> {
+        match self.deadline() {
+            Some(deadline) if deadline <= now => {}
+            _ => return Ok(()),
+        }
+        if !matches!(self.state, State::Down { .. }) {
+            return Err(LinkDown::Timeout);
+        }
+        if let Some(takeover) = &self.takeover {
+            takeover.update(&mut self.hello);
+            self.hello.features &= !FEATURE_CHANGES;
+            if self.hello.features & FEATURE_WAITS != 0 && has_changes() {
+                self.hello.features |= FEATURE_CHANGES;
+            }
+        }
+        let (socket, ring, asked) = match porter::current() {
+            Some(porter) => {
+                let asked = Asked { answer: Answer::default(), poller: poller.clone(), token };
+                let said = self.say_hello(|hello, fds| porter.link(hello, fds));
+                let (socket, ring) = said.map_err(|error| self.without_porter(error))?;
+                (socket, ring, Some(asked))
+            }
+            None => {
+                let socket = socket::unix()?;
+                socket::connect(&socket, &self.path)?;
+                // The hello fits the socket's empty buffer.
+                let (_, ring) =
+                    self.say_hello(|hello, fds| passing::send(socket.as_fd(), &hello.encode(), fds))?;
+                (socket, ring, None)
+            }
+        };
+        poller.add(socket.as_fd(), token, EventFlags::IN)?;
+        self.greeting.clear();
+        self.state = State::Greeting { socket, deadline: now + WELCOME_TIMEOUT, ring, asked };
+        Ok(())
+    }
+
+    /// Sends the hello. A new ring goes with it, unless this thread has the volume's file.
+    fn say_hello<T>(
+        &self,
+        send: impl FnOnce(&Hello, &[BorrowedFd<'_>]) -> io::Result<T>,
+    ) -> io::Result<(T, Option<Box<NebdRing>>)> {
+        if let Some(shown) = &self.shown {
+            let features = self.hello.features & !FEATURE_RING | FEATURE_HOLDS;
+            return Ok((send(&Hello { features, ..self.hello.clone() }, &shown.fds())?, None));
+        }
+        let (ring, fds) = NebdRing::create().map_err(io::Error::other)?;
+        let fds = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
+        Ok((send(&self.hello, &fds)?, Some(Box::new(ring))))
+    }
+
+    /// Handles an ask that did not reach the porter. If porter and deputy were killed together, requests would wait for ever. Then this
+    /// process ends as if it had been killed with them, and the next nebd carries the requests out.
+    fn without_porter(&self, error: io::Error) -> io::Error {
+        if error.kind() != io::ErrorKind::BrokenPipe {
+            return error;
+        }
+        let why = "nebd's porter and its deputy were killed, so only a new nebd can reach the gateway";
+        if self.shown.is_none() {
+            tracing::error!(volume = %self.hello.volume, "{why}; this one ends");
+            std::process::exit(1);
+        }
+        io::Error::other(why)
+    }
+
+    /// Reads from the gateway or the porter. Returns whether no more will come.
+    fn hear(&mut self) -> io::Result<bool> {
+        let State::Greeting { socket, asked, .. } = &mut self.state else { return Ok(false) };
+        if let Some(asked) = asked {
+            let Some(Answer { bytes, mut fds }) = asked.answer.read(socket.as_fd())? else {
+                return Ok(false);
+            };
+            if let Ok(Some((Welcome::Accepted(_), _))) = Welcome::decode(&bytes) {
+                // The kernel drops the last descriptors if this process has reached its limit.
+                let is_socket = |fd: &OwnedFd| rustix::net::sockopt::socket_type(fd).is_ok();
+                *socket = fds.pop().filter(is_socket).ok_or(Errno::MFILE)?;
+                asked.poller.add(socket.as_fd(), asked.token, EventFlags::IN)?;
+            }
+            (self.greeting, self.came) = (bytes, fds);
+            return Ok(true);
+        }
+        let mut buffer = [0; GREETING_BYTES];
+        match passing::receive(socket.as_fd(), &mut buffer, &mut self.came) {
+            Ok(count) => {
+                self.greeting.extend_from_slice(&buffer[..count]);
+                Ok(count == 0)
+            }
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the welcome. Returns it once it is complete, if the gateway accepts. The bytes that followed it are
+    /// [`left_over`](Self::left_over).
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`fail`](Self::fail).
+    pub fn greet(&mut self, now: Instant) -> Result<Option<Accepted>, LinkDown> {
+        if !self.is_greeting() {
+            return Ok(None);
+        }
+        let ended = self.hear()?;
+        let Some((welcome, used)) = Welcome::decode(&self.greeting)? else {
+            return if ended { Err(LinkDown::Closed) } else { Ok(None) };
+        };
+        self.greeting.drain(..used);
+        let accepted = match welcome {
+            Welcome::Accepted(accepted) => accepted,
+            Welcome::Refused(refused) => return Err(LinkDown::Refused(refused)),
+        };
+        if self.hello.identity.is_some_and(|known| known != accepted.identity) {
+            return Err(LinkError::Mismatch { field: "identity", value: accepted.identity.parts().1 }.into());
+        }
+        if let Some(takeover) = &self.takeover {
+            takeover.welcomed(&accepted)?;
+        }
+        self.accept(&accepted, now)?;
+        Ok(Some(accepted))
+    }
+
+    /// The ring of a link that has just come up; `None` if the gateway has lent the file. Must be taken once.
+    pub fn take_ring(&mut self) -> Option<Box<NebdRing>> {
+        self.ring.take()
+    }
+
+    /// The volume's file, if the gateway has just lent it. Must be taken once.
+    pub fn take_loan(&mut self) -> Option<Loan> {
+        self.loan.take()
+    }
+
+    /// Records that this thread has the volume's file, or with `None` that it no longer has it.
+    pub fn hold(&mut self, shown: Option<Shown>) {
+        self.shown = shown;
+    }
+
+    /// The link continues with a session of this epoch, maybe in another gateway process.
+    pub fn renewed(&mut self, epoch: Epoch) {
+        self.hello.mode = Mode::Resume { epoch };
+        tracing::info!(%epoch, "the link has a new session");
+    }
+
+    /// The bytes that followed the welcome. Must be taken once.
+    pub fn left_over(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.greeting)
+    }
+
+    fn accept(&mut self, accepted: &Accepted, now: Instant) -> Result<(), LinkDown> {
+        let with_ring = accepted.features & FEATURE_RING != 0;
+        let came = std::mem::take(&mut self.came);
+        if accepted.features & FEATURE_LEND != 0 && self.shown.is_none() {
+            let count = came.len() as u64;
+            // The kernel drops received descriptors if this process has reached its limit.
+            let missing = LinkError::Mismatch { field: "lent_descriptors", value: count };
+            self.loan = Some(Loan::of(came).ok_or(missing)?);
+        }
+        if !with_ring && self.loan.is_none() && self.shown.is_none() {
+            return Err(LinkDown::NoRing);
+        }
+        let state = std::mem::replace(&mut self.state, State::Down { retry_at: now });
+        if let State::Greeting { socket, ring, .. } = state {
+            self.ring = ring.filter(|_| with_ring);
+            if with_ring && self.ring.is_none() {
+                return Err(LinkError::Mismatch { field: "features", value: accepted.features }.into());
+            }
+            self.state = State::Up { socket, since: now, leaving: None };
+        }
+        self.window = Limits { requests: accepted.requests_max as usize, bytes: accepted.bytes_max };
+        self.on_unavailable = accepted.on_unavailable;
+        (self.hello.mode, self.hello.identity) =
+            (Mode::Resume { epoch: accepted.epoch }, Some(accepted.identity));
+        if accepted.features & FEATURE_WAITS == 0 {
+            self.hello.features &= !FEATURE_WAITS;
+        }
+        self.served = true;
+        self.told = None;
+        tracing::info!(
+            epoch = %accepted.epoch, size = accepted.geometry.size, ring = with_ring, lent = self.loan.is_some(),
+            "link to the gateway is up"
+        );
+        Ok(())
+    }
+
+    /// Records that the gateway is leaving. It gets no more requests, answers what it can and closes the link.
+    pub fn gateway_leaves(&mut self, now: Instant) {
+        if let State::Up { leaving, .. } = &mut self.state {
+            leaving.get_or_insert(now + LEAVING_TIMEOUT);
+        }
+    }
+
+    /// Ends a link and decides what follows. If the link was up, the caller makes its in-flight table replay the `waiting` requests.
+    pub fn fail(&mut self, why: &LinkDown, waiting: usize, now: Instant) -> Next {
+        let up_since = match &self.state {
+            State::Up { since, .. } => Some(*since),
+            _ => None,
+        };
+        let was_up = up_since.is_some();
+        // The gateway ends the links of a waiting export to take the volume over, while the guest's first write waits.
+        let takes_over = was_up
+            && self.hello.features & FEATURE_WAITS != 0
+            && matches!(why, LinkDown::Closed | LinkDown::Io(_));
+        self.ring = None;
+        self.loan = None;
+        self.came.clear();
+        // Closing the socket also takes it out of epoll.
+        self.state = State::Down { retry_at: now + self.backoff };
+        self.greeting = Vec::new();
+        if was_up {
+            self.down_since = now;
+            match self.shown {
+                Some(_) => {
+                    tracing::info!(reason = %why, "link to the gateway lost, nebd keeps serving the volume's file");
+                }
+                None if takes_over || matches!(why, LinkDown::Lost | LinkDown::Recalled) => {
+                    tracing::info!(reason = %why, waiting, "link to the gateway has ended");
+                }
+                None => tracing::warn!(reason = %why, waiting, "link to the gateway lost"),
+            }
+        }
+        if up_since.is_some_and(|since| now >= since + SETTLED)
+            || (takes_over && !std::mem::replace(&mut self.hurried, true))
+        {
+            self.backoff = BACKOFF_MIN;
+            self.state = State::Down { retry_at: now };
+        } else if was_up || !matches!(why, LinkDown::Io(_)) || now > self.down_since + RESTART_TIME {
+            self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        }
+        let next = self.judge(why);
+        if next != Next::Retry {
+            self.state = State::Ended;
+        }
+        if next == Next::Fenced || !was_up {
+            self.tell(why, &next, waiting);
+        }
+        next
+    }
+
+    fn judge(&self, why: &LinkDown) -> Next {
+        let first = !self.served;
+        match why {
+            _ if self.shown.is_some() => Next::Retry,
+            LinkDown::Lost => Next::Fenced,
+            LinkDown::Refused(refused) => match refused.refusal {
+                Refusal::Held | Refusal::Replaced if !first => Next::Fenced,
+                Refusal::Held | Refusal::Replaced => {
+                    Next::GiveUp(match self.takeover.as_ref().and_then(|it| it.remedy(&refused.text)) {
+                        Some(remedy) => format!("{why}; {remedy}"),
+                        None => why.to_string(),
+                    })
+                }
+                Refusal::NotFound | Refusal::Version | Refusal::Internal if first => {
+                    Next::GiveUp(why.to_string())
+                }
+                _ => Next::Retry,
+            },
+            LinkDown::Contract(_) if first => Next::GiveUp(why.to_string()),
+            _ => Next::Retry,
+        }
+    }
+
+    /// Logs why the volume is not served, once for each reason.
+    fn tell(&mut self, why: &LinkDown, next: &Next, waiting: usize) {
+        let reason = why.to_string();
+        if self.told.as_ref() == Some(&reason) {
+            return;
+        }
+        let path = self.path.display();
+        match why {
+            LinkDown::Refused(_) if self.shown.is_some() => tracing::error!(
+                %reason, gateway = %path,
+                "gateway no longer recognises the volume's file; nebd keeps serving it, and tries again"
+            ),
+            LinkDown::Refused(Refused { refusal: Refusal::Replaced, .. }) => tracing::error!(
+                %reason,
+                "the name now belongs to another volume, so requests fail; rename the volume back and reconnect, or \
+                 restart nebd to serve the other volume"
+            ),
+            _ if *next == Next::Fenced && waiting == 0 => tracing::info!(
+                %reason,
+                "another gateway has the volume now; no request has failed, but further reads and writes will"
+            ),
+            _ if *next == Next::Fenced => tracing::error!(
+                %reason,
+                "volume lost to another gateway, its clients' requests fail; end the other user of the volume, then reconnect"
+            ),
+            LinkDown::Refused(_) | LinkDown::Contract(_) if self.served => {
+                tracing::error!(%reason, gateway = %path, "gateway refuses to serve the volume again, still trying");
+            }
+            _ => tracing::info!(%reason, gateway = %path, "waiting for the gateway"),
+        }
+        self.told = Some(reason);
+    }
+
+    /// Ends the link for good. The caller has said goodbye ([`Message::Detach`](spline_link::Message::Detach)). The gateway closes the
+    /// link once it has given the volume back. Waiting for that ensures that the volume can be deleted as soon as this process has ended.
+    pub fn end(&mut self) {
+        if let State::Up { socket, .. } = std::mem::replace(&mut self.state, State::Ended)
+            && let Err(error) = wait_for_end(&socket)
+        {
+            tracing::debug!(%error, "gateway did not confirm that it gave the volume back");
+        }
+    }
+}

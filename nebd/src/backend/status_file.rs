@@ -1,0 +1,309 @@
+//! The status file of an export, for `spline nbd ls` and `spline vhost ls`: `<runtime_dir>/nebd/<volume>.json` for NBD,
+//! `<runtime_dir>/nebd/<volume>.vhost.json` for vhost-user-blk, `<runtime_dir>/nebd/<volume>.nbdev.json` for `/dev/nbdX`.
+//!
+//! Claimed before this process gives up its privileges ([`crate::frontend::resources`]), written once the volume is served, locked while
+//! the process lives, and removed when it ends. An empty file means that the export is not served yet or no longer. A file without a lock
+//! means that its process died. Must not know: the event loop.
+
+use crate::backend::takeover::Takeover;
+use anyhow::{Context, bail};
+use rustix::fs::FlockOperation;
+use serde::{Deserialize, Serialize};
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+/// The way in which guests use the volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// NBD.
+    Nbd,
+    /// A vhost-user-blk device.
+    Vhost,
+    /// A block device of this host.
+    Device,
+}
+
+/// The state of the volume's clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// They are answered.
+    Serving,
+    /// The clients wait, because the gateway is away or does not answer.
+    Waiting,
+    /// The clients get errors, because another gateway has the volume.
+    Failing,
+}
+
+/// Whose turn it is to write the volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Turn {
+    /// The export is the destination of a migration, and has not taken the volume over yet.
+    Waiting,
+    /// The export has the volume.
+    Serving,
+    /// Another gateway has taken it.
+    Lost,
+}
+
+impl Turn {
+    /// The turn of an export.
+    pub fn of(lost: bool, takeover: Option<&Takeover>) -> Self {
+        if lost {
+            Self::Lost
+        } else if takeover.is_some_and(Takeover::waits) {
+            Self::Waiting
+        } else {
+            Self::Serving
+        }
+    }
+}
+
+/// The content of the file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The way in which guests use the volume.
+    pub kind: Kind,
+    /// The process; for a block device, its keeper.
+    pub pid: u32,
+    /// The volume.
+    pub volume: String,
+    /// The export's name.
+    pub export: String,
+    /// Where clients connect: NBD URIs, or the path of the vhost-user socket or of the block device.
+    pub sockets: Vec<String>,
+    /// Most queues of the device; vhost only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u16>,
+    /// The device's serial number; vhost only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
+    /// Writes are refused.
+    #[serde(default)]
+    pub read_only: bool,
+    /// Where the process serves its metrics, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
+    /// The state of its clients.
+    pub state: State,
+    /// Whether it has the volume.
+    pub turn: Turn,
+    /// Spline's version.
+    pub version: String,
+}
+
+/// The file; dropping it removes it.
+#[derive(Debug)]
+pub struct StatusFile {
+    path: PathBuf,
+    file: File,
+    /// Where this process serves its metrics. Known once the port is bound, and written with the rest.
+    pub metrics: Option<SocketAddr>,
+    /// The current content; `None` before the file is written.
+    told: Option<Status>,
+    /// The length of the file.
+    bytes: usize,
+}
+
+impl StatusFile {
+    /// The path of the status file of `volume`. Volume names contain no `+`, so the names of volumes with `/` stay distinct. So do the
+    /// NBD export of `a.vhost` and the device of `a`.
+    pub fn path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
+        let ending = match kind {
+            Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => "+.json",
+            Kind::Nbd => ".json",
+            Kind::Vhost => ".vhost.json",
+            Kind::Device => ".nbdev.json",
+        };
+        runtime_dir.join("nebd").join(format!("{}{ending}", volume.replace('/', "+")))
+    }
+
+    /// Creates the file, empty and locked. Replaces the file of a dead process.
+    ///
+    /// # Errors
+    /// If a living process has the file, and those of the file system.
+    pub fn claim(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<Self> {
+        let path = Self::path(runtime_dir, kind, volume);
+        Self::claim_path(&path)
+            .with_context(|| format!("take the status file, check runtime_dir: path={}", path.display()))
+    }
+
+    fn claim_path(path: &Path) -> anyhow::Result<Self> {
+        let taken = "another nebd exports this volume, stop it or choose another runtime_dir";
+        if let Some(parent) = path.parent() {
+            std::fs::create_dir_all(parent)?;
+        }
+        let partial = path.with_extension("json.new");
+        let file = open_plain(File::options().read(true).write(true).create(true), &partial)?;
+        if !lock(&file)? {
+            bail!(taken);
+        }
+        // Only the holder of the new file's lock looks at the old file. So of two processes that start at the same time, only one takes
+        // it.
+        match open_plain(File::options().read(true), path) {
+            Ok(old) if !lock(&old)? => {
+                let _ = std::fs::remove_file(&partial);
+                bail!(taken);
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
+        }
+        file.set_len(0)?;
+        std::fs::rename(&partial, path)?;
+        Ok(Self { path: path.to_owned(), file, metrics: None, told: None, bytes: 0 })
+    }
+
+    /// Writes the file. A reader sees all of it or nothing.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn publish(&mut self, status: Status) -> io::Result<()> {
+        let mut text = serde_json::to_vec_pretty(&status)?;
+        // Spaces cover the end of a longer text.
+        self.bytes = self.bytes.max(text.len());
+        text.resize(self.bytes, b' ');
+        self.told = Some(status);
+        // This is one call into an empty file, whose length changes only after the bytes are there.
+        match self.file.write_at(&text, 0)? {
+            written if written == text.len() => Ok(()),
+            _ => Err(ErrorKind::WriteZero.into()),
+        }
+    }
+
+    /// Updates state and turn, if they have changed. The length of the file stays the same, so a reader always finds it whole.
+    pub fn tell(&mut self, state: State, turn: Turn) {
+        if let Some(told) = self.told.take_if(|told| (told.state, told.turn) != (state, turn))
+            && let Err(error) = self.publish(Status { state, turn, ..told })
+        {
+            tracing::warn!(path = %self.path.display(), %error, "status file could not be updated");
+        }
+    }
+
+    /// Where it lies.
+    pub fn location(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for StatusFile {
+    fn drop(&mut self) {
+        // The file is emptied first. If the user may not remove it, it must not look like a dead process's file after a clean stop.
+        let _ = self.file.set_len(0);
+        let ours = self.file.metadata().map(|file| (file.dev(), file.ino()));
+        let found = std::fs::symlink_metadata(&self.path).map(|file| (file.dev(), file.ino()));
+        if let (Ok(ours), Ok(found)) = (ours, found)
+            && ours == found
+            && let Err(error) = crate::sandbox::porter::remove_file(&self.path)
+        {
+            tracing::debug!(path = %self.path.display(), %error, "status file was not removed, it stays empty");
+        }
+    }
+}
+
+/// Opens a file, unless its name leads to another one. Root starts nebds too, and the directory belongs to nebd's user.
+pub(crate) fn open_plain(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    let strange = || io::Error::other(format!("{} is a link or no regular file, remove it", path.display()));
+    let opened = options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
+    let file =
+        opened.map_err(|error| if error.raw_os_error() == Some(libc::ELOOP) { strange() } else { error })?;
+    let found = file.metadata()?;
+    if found.is_file() && found.nlink() <= 1 { Ok(file) } else { Err(strange()) }
+}
+
+/// Locks the file. Returns false if another process has locked it.
+fn lock(file: &File) -> io::Result<bool> {
+    match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(true),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status() -> Status {
+        Status {
+            kind: Kind::Nbd,
+            pid: 7,
+            volume: "vm/disk0".into(),
+            export: "disk".into(),
+            sockets: vec!["nbd://127.0.0.1:10809".into()],
+            queues: None,
+            serial: None,
+            read_only: true,
+            metrics: Some(([127, 0, 0, 1], 9).into()),
+            state: State::Serving,
+            turn: Turn::Waiting,
+            version: "0".into(),
+        }
+    }
+
+    #[test]
+    fn the_file_lives_as_long_as_its_owner() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut file = StatusFile::claim(dir.path(), Kind::Nbd, "vm/disk0").expect("claims");
+        let path = dir.path().join("nebd/vm+disk0.json");
+        assert_eq!(std::fs::read(&path).expect("reads"), b"", "nothing is served yet");
+        file.publish(status()).expect("writes");
+        let read =
+            || -> Status { serde_json::from_slice(&std::fs::read(&path).expect("reads")).expect("parses") };
+        assert_eq!(read(), status());
+        for (state, turn) in
+            [(State::Waiting, Turn::Waiting), (State::Failing, Turn::Lost), (State::Serving, Turn::Serving)]
+        {
+            file.tell(state, turn);
+            assert_eq!(read(), Status { state, turn, ..status() });
+        }
+        drop(file);
+        assert!(!path.exists());
+    }
+
+    #[test]
+    fn no_link_leads_to_another_file() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = |name| dir.path().join(name);
+        std::fs::create_dir(path("nebd")).expect("creates");
+        for name in ["soft", "hard"] {
+            std::fs::write(path(name), "precious").expect("writes");
+        }
+        std::os::unix::fs::symlink(path("soft"), path("nebd/soft.json.new")).expect("links");
+        std::fs::hard_link(path("hard"), path("nebd/hard.json.new")).expect("links");
+        for name in ["soft", "hard"] {
+            let refused = StatusFile::claim(dir.path(), Kind::Nbd, name).expect_err("refused");
+            assert!(format!("{refused:#}").contains("is a link"), "{refused:#}");
+            assert_eq!(std::fs::read(path(name)).expect("reads"), b"precious");
+        }
+    }
+
+    #[test]
+    fn each_export_has_a_file_of_its_own() {
+        let dir = Path::new("/run");
+        let path = |kind, volume| StatusFile::path(dir, kind, volume);
+        assert_ne!(path(Kind::Nbd, "a.vhost"), path(Kind::Vhost, "a"));
+        assert_ne!(path(Kind::Nbd, "file:/a"), path(Kind::Nbd, "a"));
+        assert_eq!(path(Kind::Vhost, "a.vhost"), Path::new("/run/nebd/a.vhost.vhost.json"));
+    }
+
+    #[test]
+    fn a_living_owner_keeps_it_and_a_dead_one_does_not() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = dir.path().join("nebd/a.json");
+        let mut living = StatusFile::claim(dir.path(), Kind::Nbd, "a").expect("claims");
+        living.publish(status()).expect("writes");
+        let refused = format!("{:#}", StatusFile::claim(dir.path(), Kind::Nbd, "a").expect_err("taken"));
+        assert!(refused.contains("another nebd exports this volume"), "{refused}");
+        assert!(!std::fs::read(&path).expect("reads").is_empty(), "a refused one leaves it alone");
+        StatusFile::claim(dir.path(), Kind::Vhost, "a").expect("the other kind is another file");
+        drop(living);
+        std::fs::write(&path, "left by one that died").expect("writes");
+        let _next = StatusFile::claim(dir.path(), Kind::Nbd, "a").expect("replaces it");
+        assert_eq!(std::fs::read(&path).expect("reads"), b"");
+    }
+}

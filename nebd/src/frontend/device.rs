@@ -1,0 +1,56 @@
+//! A volume as a block device of this host, `/dev/nbdX`: the kernel is nebd's only client.
+//!
+//! Two processes share the work. The [`supervisor`] keeps its privileges. It connects the device to a socket and resizes it, and starts
+//! nebd again if it dies. nebd serves the kernel on the other end of that socket and is confined like any other; it asks the keeper for
+//! what only root may do ([`attachment`]), over a socket that it inherited as its standard input. An ask is one datagram of JSON, and so is
+//! the answer.
+//!
+//! The device outlives both. While no nebd serves it, requests wait in the kernel.
+
+pub mod attachment;
+pub mod supervisor;
+
+use serde::{Deserialize, Serialize};
+
+/// Bytes of the longest datagram.
+const DATAGRAM_BYTES: usize = 1 << 10;
+
+/// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of no use any more once another host has
+/// written the volume, or another volume has its name. So each nebd tells the keeper, and learns it from the keeper when it starts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Known {
+    /// The session's epoch.
+    pub epoch: u64,
+    /// The volume's identity, in two numbers.
+    pub identity: (u64, u64),
+}
+
+/// What nebd asks of the keeper.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Ask {
+    /// Connect the device to the socket that comes with this.
+    Attach {
+        /// Bytes of the volume.
+        size: u64,
+        /// Bytes of a block.
+        block: u32,
+        /// Transmission flags of the NBD protocol.
+        flags: u16,
+        /// How long requests wait while no nebd serves the device, seconds.
+        dead_seconds: u64,
+        /// For the next nebd.
+        known: Option<Known>,
+    },
+    /// Tell the kernel the volume's new size, in bytes.
+    Resize(u64),
+}
+
+/// The keeper's answer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Told {
+    /// Why it did not work.
+    pub error: Option<String>,
+    /// The size that the kernel knows now, in bytes.
+    pub size: u64,
+}

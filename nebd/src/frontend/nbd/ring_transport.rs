@@ -1,0 +1,169 @@
+//! NBD clients' requests over a link's ring. Requests and completions are in shared memory; their data is in an area that the gateway
+//! maps.
+//!
+//! Called by [`carrier`](super::carrier) once the link is up. An area is shared as a region before the first request that names it. That
+//! may be the area of an earlier link too, if it holds the data of unanswered writes. Must not know: NBD's bytes, clients.
+//! `complete_once`: a completion that matches no sent request ends the link.
+
+use super::area::Area;
+use super::volume::{Answer, Origin, Volume};
+use crate::backend::link::frames::{LinkRing, News};
+use crate::backend::link::{Link, LinkDown};
+use crate::sys::poller::Poller;
+use spline_link::ring::{NebdRing, Piece};
+use spline_link::{Header, Message};
+use spline_types::Fault;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::rc::Rc;
+
+/// A ring, and the regions that the gateway knows.
+#[derive(Debug)]
+pub struct RingStream {
+    link: LinkRing,
+    /// Areas that were shared, with the numbers of their regions; few.
+    known: Vec<(u32, Rc<Area>)>,
+    next_number: u32,
+    pieces: Vec<Piece>,
+}
+
+impl RingStream {
+    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's bell carry `token`.
+    ///
+    /// # Errors
+    /// Those of epoll_ctl.
+    pub fn new(ring: Box<NebdRing>, left_over: Vec<u8>, poller: &Poller, token: u64) -> io::Result<Self> {
+        let link = LinkRing::new(ring, left_over, poller, token)?;
+        Ok(Self { link, known: Vec::new(), next_number: 0, pieces: Vec::new() })
+    }
+
+    /// The ring and its frames.
+    pub fn link(&mut self) -> &mut LinkRing {
+        &mut self.link
+    }
+
+    /// The socket had no room for a frame.
+    pub fn is_full(&self) -> bool {
+        self.link.frames.full
+    }
+
+    /// Puts unsent requests into the ring, oldest first, as far as there is room, and shows them to the gateway.
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub fn flush(&mut self, link: &Link, volume: &mut Volume) -> Result<(), LinkDown> {
+        self.link.frames.full = false;
+        while let Some(window) = link.window() {
+            let Some(entry) = volume.inflight.peek_to_send(window) else { break };
+            let request = entry.request;
+            let data = entry.context.data.as_ref();
+            self.pieces.clear();
+            if let Some(data) = data {
+                let Some(number) = self.number_of(data.area(), link)? else { break };
+                data.pieces(number, &mut self.pieces);
+            }
+            if !self.link.ring.has_room(self.pieces.len())? {
+                break;
+            }
+            self.link.ring.push(&request, &self.pieces);
+            volume.inflight.next_to_send(window);
+        }
+        self.link.ring.publish();
+        Ok(())
+    }
+
+    /// The number of an area's region. Shares the area if the gateway does not know it yet; `None` if the socket has no room for that.
+    fn number_of(&mut self, area: &Rc<Area>, link: &Link) -> Result<Option<u32>, LinkDown> {
+        let known = self.known.iter().rev().find(|(_, known)| Rc::ptr_eq(known, area));
+        if let Some((number, _)) = known {
+            return Ok(Some(*number));
+        }
+        let number = self.next_number;
+        let memory = area.memory();
+        let offset = memory.offset();
+        let length = memory.length() as u64;
+        let region = Message::Region { number, offset, length };
+        if !self.tell(region, &[memory.fd()], link)? {
+            return Ok(None);
+        }
+        self.next_number += 1;
+        self.known.push((number, Rc::clone(area)));
+        Ok(Some(number))
+    }
+
+    /// Withdraws areas that hold no data any more.
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub fn forget_areas(&mut self, link: &Link) -> Result<(), LinkDown> {
+        while let Some(at) = self.known.iter().position(|(_, area)| Rc::strong_count(area) == 1) {
+            let number = self.known[at].0;
+            if !self.tell(Message::RegionGone { number }, &[], link)? {
+                break;
+            }
+            self.known.remove(at);
+        }
+        Ok(())
+    }
+
+    /// Sends a frame. Returns false if the socket has no room.
+    fn tell(&mut self, message: Message, fds: &[BorrowedFd<'_>], link: &Link) -> Result<bool, LinkDown> {
+        self.link.frames.tell(link, &Header::bare(message).encode(), fds)
+    }
+
+    /// Sends a frame after everything else.
+    ///
+    /// # Errors
+    /// Those of the socket.
+    pub fn say(&mut self, message: Message, link: &Link) -> Result<(), LinkDown> {
+        self.tell(message, &[], link).map(|_| ())
+    }
+
+    /// Takes completions. Each answered request goes to `answer`, exactly once (`complete_once`).
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub fn receive(
+        &mut self,
+        volume: &mut Volume,
+        answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
+    ) -> Result<(), LinkDown> {
+        while let Some(ended) = self.link.ring.pop()? {
+            if let Some((origin, result)) =
+                volume.complete(ended.id, ended.completion, ended.payload as usize)?
+            {
+                answer(volume, origin, result);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads frames from the socket.
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub fn receive_frames(
+        &mut self,
+        link: &mut Link,
+        volume: &mut Volume,
+        scratch: &mut [u8],
+        answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
+    ) -> Result<(), LinkDown> {
+        let mut reads = 0;
+        while let Some(news) = self.link.next_news(link, scratch, volume.now, &mut reads)? {
+            match news {
+                News::Resized(size) => volume.resized(size),
+                News::Renewed(epoch) => {
+                    self.receive(volume, answer)?;
+                    link.renewed(epoch);
+                    volume.renewed();
+                }
+                News::Ended(why) => {
+                    self.receive(volume, answer)?;
+                    return Err(why);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,221 @@
+//! The workers as control sees them: which worker serves which queue, and which orders are not carried out yet.
+//!
+//! Owned by `control`. Must not know: messages, sockets. `no_late_duplicate`: records whether a worker still has requests of an abandoned
+//! connection.
+
+use crate::frontend::vhost::order::{Done, Mailbox, Order};
+use spline_link::{Hello, Identity, Mode};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// One worker.
+#[derive(Debug)]
+struct Member {
+    orders: Arc<Mailbox<Order>>,
+    /// The worker has opened the volume, or was told to.
+    joined: bool,
+    /// The worker has reported that the volume is lost, and was not told to reopen it since.
+    lost: bool,
+    /// The worker had reported that before the volume was last reopened.
+    told_lost: bool,
+    /// The worker has queues.
+    busy: bool,
+    /// The worker still has requests of an abandoned connection.
+    abandoning: bool,
+    /// Number of other orders that are not carried out yet.
+    others: usize,
+    /// Queues that the worker was told to stop.
+    stops: BTreeSet<u16>,
+}
+
+/// All workers of an export.
+#[derive(Debug)]
+pub struct Crew {
+    members: Vec<Member>,
+    /// The hello with which the first worker opened the volume. Names the volume by its identity once that is known.
+    hello: Hello,
+}
+
+impl Crew {
+    /// Queue `i` belongs to worker `i % workers`. The first worker was already told to open the volume with `hello`.
+    pub fn new(workers: Vec<Arc<Mailbox<Order>>>, hello: Hello) -> Self {
+        let members = workers.into_iter().enumerate().map(|(number, orders)| Member {
+            orders,
+            joined: number == 0,
+            lost: false,
+            told_lost: false,
+            busy: false,
+            abandoning: false,
+            others: 0,
+            stops: BTreeSet::new(),
+        });
+        Self { members: members.collect(), hello: Hello { mode: Mode::Open, force: false, ..hello } }
+    }
+
+    /// Records the volume's identity once a gateway serves it, and makes all workers open the volume. They do not wait until the guest
+    /// uses their queues, because the metadata server may be away then.
+    pub fn accepted(&mut self, identity: Identity) {
+        self.hello.identity = Some(identity);
+        for member in self.members.iter_mut().filter(|member| !member.joined) {
+            member.joined = true;
+            let hello = Hello { instance: crate::random_instance(), ..self.hello.clone() };
+            member.tell(Order::Join(Box::new(hello)));
+        }
+    }
+
+    /// Sends orders to the workers that they concern.
+    pub fn order(&mut self, orders: Vec<Order>) {
+        let workers = self.members.len();
+        for order in orders {
+            match order {
+                Order::Start(start) => self.start(usize::from(start.queue) % workers, Order::Start(start)),
+                Order::Stop { queue } => {
+                    let member = &mut self.members[usize::from(queue) % workers];
+                    member.stops.insert(queue);
+                    member.orders.put(order);
+                }
+                Order::Bell { queue, .. } | Order::Enable { queue, .. } => {
+                    self.members[usize::from(queue) % workers].tell(order);
+                }
+                Order::Memory { memory, rings } => {
+                    let mut shares = BTreeMap::<usize, Vec<_>>::new();
+                    for (queue, rings) in rings {
+                        shares.entry(usize::from(queue) % workers).or_default().push((queue, rings));
+                    }
+                    for (worker, rings) in shares {
+                        self.members[worker].tell(Order::Memory { memory: Arc::clone(&memory), rings });
+                    }
+                }
+                Order::Abandon => self.abandon(),
+                everyone @ (Order::Join(_) | Order::Reopen | Order::End) => {
+                    debug_assert!(false, "not an order of a device: {everyone:?}");
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, worker: usize, order: Order) {
+        let member = &mut self.members[worker];
+        member.busy = true;
+        member.orders.put(order);
+    }
+
+    /// Makes all workers abandon their queues, including those that were still to be stopped.
+    pub fn abandon(&mut self) {
+        for member in self.members.iter_mut().filter(|member| member.busy) {
+            member.stops.clear();
+            member.busy = false;
+            member.abandoning = true;
+            member.orders.put(Order::Abandon);
+        }
+    }
+
+    /// Reopens the lost volume for a front-end that connected afterwards.
+    pub fn reopen(&mut self) {
+        for member in self.members.iter_mut().filter(|member| member.joined) {
+            member.told_lost = std::mem::replace(&mut member.lost, false);
+            member.tell(Order::Reopen);
+        }
+    }
+
+    /// Handles a worker's report that the volume is lost. If other workers reported the same loss before the front-end connected, the
+    /// worker reopens the volume as they did. It does so once only; otherwise two hosts would take the volume from each other for ever.
+    /// Returns whether the volume is lost for now.
+    pub fn lost(&mut self, worker: usize) -> bool {
+        let reopened = self.members.iter().any(|member| member.told_lost);
+        let Some(member) = self.members.get_mut(worker) else { return false };
+        member.lost = !reopened || std::mem::replace(&mut member.told_lost, true);
+        if !member.lost {
+            member.tell(Order::Reopen);
+        }
+        member.lost
+    }
+
+    /// Records that a worker has carried out an order.
+    pub fn obeyed(&mut self, worker: usize, done: Done) {
+        let Some(member) = self.members.get_mut(worker) else { return };
+        match done {
+            Done::Started { .. } => {}
+            Done::Stopped { queue, .. } => {
+                member.stops.remove(&queue);
+            }
+            Done::Abandoned => member.abandoning = false,
+            Done::Other => member.others = member.others.saturating_sub(1),
+        }
+    }
+
+    /// Whether all requests of abandoned connections have ended.
+    pub fn has_abandoned(&self) -> bool {
+        !self.members.iter().any(|member| member.abandoning)
+    }
+
+    /// Whether all orders are carried out that must be before the next message. Abandoning requests may take as long as the gateway is
+    /// away, and does not count.
+    pub fn has_obeyed(&self) -> bool {
+        self.members.iter().all(|member| member.others == 0 && member.stops.is_empty())
+    }
+
+    /// Whether all orders are carried out.
+    pub fn is_quiet(&self) -> bool {
+        self.has_obeyed() && self.has_abandoned()
+    }
+}
+
+impl Member {
+    fn tell(&mut self, order: Order) {
+        self.others += 1;
+        self.orders.put(order);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::vhost::order::Bell;
+    use spline_link::{InstanceId, VersionRange};
+
+    fn crew(workers: usize) -> (Crew, Vec<Arc<Mailbox<Order>>>) {
+        let boxes: Vec<_> = (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
+        let hello = Hello {
+            versions: VersionRange::OURS,
+            features: 0,
+            mode: Mode::Open,
+            read_only: false,
+            force: true,
+            instance: InstanceId(1),
+            identity: None,
+            volume: "disk0".parse().expect("a name"),
+        };
+        (Crew::new(boxes.clone(), hello), boxes)
+    }
+
+    #[test]
+    fn orders_go_to_the_queues_worker_and_are_waited_for() {
+        let (mut crew, boxes) = crew(2);
+        crew.order(vec![
+            Order::Bell { queue: 3, bell: Bell::Call, fd: None },
+            Order::Stop { queue: 0 },
+            Order::Enable { queue: 4, enabled: true },
+        ]);
+        assert_eq!((boxes[0].take().len(), boxes[1].take().len()), (2, 1));
+        crew.obeyed(1, Done::Other);
+        crew.obeyed(0, Done::Other);
+        assert!(!crew.has_obeyed());
+        crew.obeyed(0, Done::Stopped { queue: 0, next_available: 7 });
+        assert!(crew.is_quiet());
+    }
+
+    #[test]
+    fn abandoning_ends_what_was_to_be_stopped() {
+        let (mut crew, boxes) = crew(1);
+        crew.members[0].busy = true;
+        crew.order(vec![Order::Stop { queue: 0 }]);
+        crew.abandon();
+        crew.abandon();
+        assert_eq!(boxes[0].take().len(), 2, "abandoned once");
+        assert!(crew.has_obeyed() && !crew.has_abandoned());
+        crew.obeyed(0, Done::Stopped { queue: 0, next_available: 7 });
+        crew.obeyed(0, Done::Abandoned);
+        assert!(crew.is_quiet());
+    }
+}

@@ -1,0 +1,438 @@
+//! A worker: one thread that serves a group of a guest's queues, with its own link to the gateway.
+//!
+//! Started by `vhost`; takes orders from `control`. Each turn fetches chains from the queues, sends them as requests, takes answers and
+//! shows them to the guest, each in as few calls as possible. Shares no lock with other workers. Must not know: vhost-user messages,
+//! sockets of front-ends.
+//!
+//! Its parts: `orders` carries out control's orders. `requests` turns chains into requests and answers them, over [`served_queue`] queues.
+//! `link` sends requests to the gateway; `file` carries them out instead if the gateway has lent the volume's file. [`polling`] decides
+//! how long the worker polls the queues before it sleeps. `stop` flushes before a queue stops or pauses.
+//!
+//! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it marked as used. `no_late_duplicate`: when
+//! a front-end disconnects, its requests are waited for. If the link was lost meanwhile, the worker sends a probe on the next link; the
+//! gateway answers it only after all requests of the old link have ended. `bounded`: by the places of the table; a chain for which there
+//! is none stays in its queue.
+
+mod file;
+mod link;
+mod orders;
+pub mod polling;
+mod requests;
+pub mod served_queue;
+mod stop;
+
+use crate::backend::export::Export;
+use crate::backend::file::uring::Ring;
+use crate::backend::file::{Ended, Lent};
+use crate::backend::inflight::unflushed::Unflushed;
+use crate::backend::inflight::{Entry, Inflight, Limits};
+use crate::backend::link::Link;
+use crate::backend::link::lent_file::LentLink;
+use crate::backend::takeover::Takeover;
+use crate::frontend::vhost::memory::{GuestMemory, Segment};
+use crate::frontend::vhost::order::{Bell, Done, Mailbox, Order, Report};
+use crate::frontend::vhost::pending_request::Asked;
+use crate::frontend::vhost::queue::{Chain, QueueError};
+use crate::frontend::vhost::ring_transport::RingStream;
+use crate::metrics::Metrics;
+use crate::sys::allocator;
+use crate::sys::poller::Poller;
+use anyhow::{Context, anyhow};
+use polling::Polling;
+use rustix::event::epoll::EventFlags;
+use served_queue::{LastFlush, Served};
+use spline_link::{Header, Hello, Message};
+use spline_types::{Fault, Unavailable};
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+const ORDERS: u64 = 0;
+const LINK: u64 = 1;
+/// The bell of the link's ring, and completions of a lent file.
+const BELL: u64 = 2;
+/// Queues are numbered from here up.
+const QUEUES: u64 = 16;
+/// Chains fetched from one queue before the next queue gets its turn.
+const FETCHES_PER_TURN: usize = 64;
+/// Rounds of fetching and answering before orders and the link are looked at again.
+const ROUNDS_PER_TURN: usize = 16;
+/// Bytes of the buffer for frames from the link's socket.
+const SCRATCH_BYTES: usize = 128 << 10;
+/// How often to look at a queue whose driver has no descriptor to notify with.
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// Quiet time after which memory is given back.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// Longest list of segments that is kept for reuse; longer ones are rare.
+const SPARE_SEGMENTS_MAX: usize = 64;
+
+/// The way of requests to the volume.
+#[derive(Debug)]
+enum Carrier {
+    /// There is no link.
+    None,
+    /// A ring in shared memory.
+    Ring(RingStream),
+    /// None: this process has the volume's file. The link only carries news and counts.
+    Lent(LentLink),
+}
+
+/// What a worker is made of.
+#[derive(Debug)]
+pub struct Setup {
+    /// The worker's number, from 0. It serves the queues whose number has this remainder when divided by the number of workers.
+    pub number: usize,
+    /// The gateway's socket.
+    pub gateway: PathBuf,
+    /// What the guest is told; size and traits come with the welcome.
+    pub export: Export,
+    /// The volume's size in bytes, shared by all workers of the export. A guest may use a new size as soon as one worker has reported it,
+    /// before the others hear of it. A volume never shrinks.
+    pub size: Arc<AtomicU64>,
+    /// The device's serial number, at most 20 bytes. Set before a queue is started.
+    pub serial: Arc<OnceLock<String>>,
+    /// For the destination of a migration.
+    pub takeover: Option<Arc<Takeover>>,
+    /// Changes of all workers that no flush covers.
+    pub unflushed: Arc<Unflushed>,
+    /// Counters.
+    pub metrics: Metrics,
+    /// What control wants.
+    pub orders: Arc<Mailbox<Order>>,
+    /// Reports to control.
+    pub reports: Arc<Mailbox<Report>>,
+}
+
+/// Everything that the thread owns.
+pub struct Worker {
+    setup: Setup,
+    poller: Poller,
+    link: Option<Link>,
+    carrier: Carrier,
+    /// The volume's file, if the gateway has lent it.
+    lent: Lent<Option<Arc<GuestMemory>>>,
+    /// The gateway has asked for its file back.
+    recalled: bool,
+    /// Requests to the file that ended in this turn. Empty between turns; kept for its memory.
+    landed: Vec<Ended>,
+    watching_out: bool,
+    table: Inflight<Asked>,
+    queues: BTreeMap<u16, Served>,
+    /// Queues that could not be started, each with the index at which it would have continued.
+    not_started: BTreeMap<u16, u16>,
+    chain: Chain,
+    spare: Vec<Vec<Segment>>,
+    /// Requests that ended in this turn. Empty between turns; kept for its memory.
+    answers: Vec<(Entry<Asked>, Result<(), Fault>)>,
+    scratch: Vec<u8>,
+    /// A gateway has told the volume's size and traits. Before that no request can be checked.
+    known: bool,
+    /// Another gateway has the volume: every request fails.
+    lost: bool,
+    /// Another gateway had the volume at some time since this process started. Requests from before that must not overwrite its writes.
+    was_lost: bool,
+    /// A queue has stopped with a flush, which also covered what an earlier process left in the cache.
+    has_flushed: bool,
+    /// A front-end has disconnected, and not all of its requests have ended.
+    abandoning: bool,
+    ended: bool,
+    now: Instant,
+    polling: Polling,
+    /// Since when no request is unanswered; the guest's next request is awaited.
+    answered: Option<Instant>,
+    /// When unused memory is given back; `None` if that is done.
+    idle_at: Option<Instant>,
+    /// The guest waits for the gateway, and control knows.
+    waits: bool,
+    /// When to look at that again.
+    look_at: Instant,
+}
+
+impl Carrier {
+    fn has_answers(&mut self) -> bool {
+        match self {
+            Self::Ring(ring) => ring.link().has_answers(),
+            Self::None | Self::Lent(_) => false,
+        }
+    }
+
+    /// Announces that the worker is about to sleep. Returns false if a completion has come and it must not.
+    fn sleep(&mut self) -> bool {
+        match self {
+            Self::Ring(ring) => ring.link().sleep(),
+            Self::None | Self::Lent(_) => true,
+        }
+    }
+
+    /// Whether the link's socket has no room for a frame. It is then watched until it has.
+    fn is_full(&self) -> bool {
+        match self {
+            Self::None | Self::Lent(_) => false,
+            Self::Ring(ring) => ring.is_full(),
+        }
+    }
+}
+
+impl Worker {
+    /// A worker that waits for orders. The first worker of an export also opens the volume, with the hello `open`. `ring` serves a lent
+    /// file.
+    ///
+    /// # Errors
+    /// If there is no descriptor left.
+    pub fn new(setup: Setup, open: Option<Hello>, ring: Option<Ring>) -> anyhow::Result<Self> {
+        let poller = Poller::new().context("create an epoll instance")?;
+        poller.add(setup.orders.bell(), ORDERS, EventFlags::IN)?;
+        let volume = setup.metrics.volume().to_owned();
+        let lent = Lent::new(volume, ring, &poller, BELL).context("prepare for a lent file")?;
+        let now = Instant::now();
+        Ok(Self {
+            link: open
+                .map(|hello| Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())),
+            table: Inflight::sharing(Limits::VOLUME, Arc::clone(&setup.unflushed)),
+            setup,
+            poller,
+            carrier: Carrier::None,
+            lent,
+            recalled: false,
+            landed: Vec::new(),
+            watching_out: false,
+            queues: BTreeMap::new(),
+            not_started: BTreeMap::new(),
+            chain: Chain::default(),
+            spare: Vec::new(),
+            answers: Vec::new(),
+            scratch: vec![0; SCRATCH_BYTES],
+            known: false,
+            lost: false,
+            was_lost: false,
+            has_flushed: false,
+            abandoning: false,
+            ended: false,
+            now,
+            polling: Polling::default(),
+            answered: None,
+            idle_at: None,
+            waits: false,
+            look_at: now + IDLE_AFTER,
+        })
+    }
+
+    /// Runs until it is told to end, and reports its end.
+    pub fn run(mut self) {
+        let reports = Arc::clone(&self.setup.reports);
+        let served = catch_unwind(AssertUnwindSafe(|| {
+            let result = self.serve();
+            self.part();
+            result
+        }));
+        // Without this report control would wait for ever for its orders to be carried out.
+        reports.put(Report::Ended(served.unwrap_or_else(|_| Err(anyhow!("a worker panicked")))));
+    }
+
+    fn serve(&mut self) -> anyhow::Result<()> {
+        let mut ready = Vec::new();
+        let mut more = false;
+        while !self.ended {
+            let timeout = if more { Some(Duration::ZERO) } else { self.timeout() };
+            self.poller.wait(&mut ready, timeout).context("wait for events")?;
+            self.now = Instant::now();
+            if ready.is_empty() && !more {
+                self.rest();
+            } else {
+                self.idle_at = Some(self.now + IDLE_AFTER);
+            }
+            for (token, flags) in &ready {
+                match *token {
+                    ORDERS => self.obey_all(),
+                    LINK => self.link_ready()?,
+                    // `settle` looks for completions in every turn.
+                    BELL => {}
+                    queue => self.kicked((queue - QUEUES) as u16, *flags),
+                }
+            }
+            self.deadlines()?;
+            more = self.settle()?;
+            if self.waits || self.now >= self.look_at {
+                self.tell_state();
+                self.report_counts()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells control whether the guest waits for the gateway. Runs once a second while anything happens, once more after that, and
+    /// continuously while the guest waits.
+    fn tell_state(&mut self) {
+        self.look_at = self.now + IDLE_AFTER;
+        let is_late = self.table.oldest().is_some_and(|started| self.now >= started + IDLE_AFTER);
+        let is_away = self.link.as_ref().is_some_and(|link| !link.is_up());
+        let waits = is_late || (is_away && !self.lent.is_there());
+        if std::mem::replace(&mut self.waits, waits) != waits {
+            self.setup.reports.put(Report::Waits { worker: self.setup.number, waits });
+        }
+    }
+
+    /// Polls the queues for a moment if the guest's next request is likely to come soon. During that time the guest need not notify.
+    /// Returns true if a request has come.
+    fn look(&mut self) -> bool {
+        if !self.table.is_empty() {
+            return false;
+        }
+        let answered = *self.answered.get_or_insert_with(Instant::now);
+        let mut now = answered;
+        if self.polling.window() > Duration::ZERO {
+            self.setup.metrics.polls.inc();
+        }
+        while now - answered < self.polling.window() {
+            now = Instant::now();
+            if self.queues.values().any(|served| served.can_fetch() && served.queue.has_work()) {
+                self.now = now;
+                self.setup.metrics.poll_hits.inc();
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        false
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        let patience = self.link.as_ref().and_then(Link::patience).and_then(|(down_since, limit)| {
+            self.table.oldest().map(|started| started.max(down_since) + limit)
+        });
+        let look =
+            |served: &Served| served.is_open() && (served.has_no_kick() || served.outside_since.is_some());
+        let look = self.queues.values().any(look);
+        let look = look.then(|| self.now + LOOK_EVERY);
+        [self.link.as_ref().and_then(Link::deadline), patience, look, self.idle_at]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|at| at.saturating_duration_since(Instant::now()))
+    }
+
+    fn kicked(&mut self, queue: u16, flags: EventFlags) {
+        let Some(served) = self.queues.get_mut(&queue) else { return };
+        let result = match flags.intersects(EventFlags::ERR | EventFlags::HUP) {
+            true => Err(std::io::ErrorKind::BrokenPipe.into()),
+            false => served.kicked(),
+        };
+        if let Err(error) = result {
+            // epoll would report the broken descriptor for ever.
+            if served.set(Bell::Kick, None, &self.poller, QUEUES + u64::from(queue)).is_ok() {
+                self.break_down(queue, QueueError::Bell(error.to_string()));
+            }
+        }
+    }
+
+    fn deadlines(&mut self) -> anyhow::Result<()> {
+        let now = self.now;
+        if let Some(link) = &mut self.link
+            && let Err(why) = link.tick(now, &self.poller, LINK, || self.table.has_changes())
+        {
+            self.link_failed(&why)?;
+        }
+        if let Some((down_since, limit)) = self.link.as_ref().and_then(Link::patience)
+            && let Some(cutoff) = now.checked_sub(limit)
+        {
+            while let Some(entry) = self.table.expire(down_since, cutoff) {
+                self.fail(entry, Fault::Unavailable(Unavailable::Unreachable));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches, sends and answers until nothing is left to do. Returns true if it stopped early and must be called again at once.
+    fn settle(&mut self) -> anyhow::Result<bool> {
+        for _ in 0..ROUNDS_PER_TURN {
+            self.take_answers()?;
+            let room = self.fetch_all();
+            self.begin_last_flushes();
+            self.flush()?;
+            self.queues.values_mut().for_each(Served::publish);
+            let more = (room && (self.look() || self.listen_all())) | self.has_answers();
+            if !more && self.carrier.sleep() {
+                self.finish();
+                return Ok(false);
+            }
+        }
+        self.finish();
+        Ok(true)
+    }
+
+    /// Asks for notifications from all queues. Returns whether a queue got work before that, of which no notification will tell.
+    fn listen_all(&mut self) -> bool {
+        let open = self.queues.values_mut().filter(|served| served.can_fetch());
+        // `count` asks every queue; `any` would stop at the first with work.
+        open.filter_map(|served| served.queue.listen().then_some(())).count() > 0
+    }
+
+    /// Reports queues that have stopped or paused, and the end of an abandoned connection's requests.
+    fn finish(&mut self) {
+        self.setup.metrics.inflight.set(self.table.len() as i64);
+        if let Carrier::Ring(ring) = &mut self.carrier {
+            self.setup.metrics.link_wakeups.inc_by(ring.link().new_bells());
+        }
+        let flushed = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
+        let flushed: Vec<u16> = flushed.map(|(queue, _)| *queue).collect();
+        for queue in flushed {
+            let Some(mut served) = self.queues.remove(&queue) else { continue };
+            if served.pausing.take().is_some() {
+                self.report(Done::Other);
+            }
+            if served.stopping {
+                self.report(Done::Stopped { queue, next_available: served.queue.next_available() });
+                served.end(&self.poller);
+            } else {
+                served.last_flush = LastFlush::Due;
+                self.queues.insert(queue, served);
+            }
+        }
+        if self.abandoning && self.table.is_empty() {
+            self.abandoning = false;
+            self.report(Done::Abandoned);
+        }
+    }
+
+    /// Gives memory back after a quiet time.
+    fn rest(&mut self) {
+        if self.idle_at.is_some_and(|at| at <= self.now) {
+            self.idle_at = None;
+            if self.table.is_empty() {
+                self.scratch = vec![0; SCRATCH_BYTES];
+                self.spare = Vec::new();
+                self.answers = Vec::new();
+                if let Carrier::Ring(ring) = &mut self.carrier {
+                    ring.forget_memories();
+                }
+                allocator::trim();
+            }
+        }
+    }
+
+    fn has_answers(&mut self) -> bool {
+        self.carrier.has_answers() || self.lent.has_landed()
+    }
+
+    /// Says goodbye, so that the gateway may close the session. Does not wait for room in the socket.
+    fn part(&mut self) {
+        if !self.lent.is_idle() {
+            // The gateway waits until the kernel has finished these requests.
+            return;
+        }
+        let _ = self.report_counts();
+        self.lent.give_back();
+        let Some(mut link) = self.link.take() else { return };
+        link.hold(None);
+        let Some(socket) = link.socket() else { return };
+        match rustix::io::write(socket, &Header::bare(Message::Detach).encode()) {
+            Ok(_) => link.end(),
+            Err(error) => tracing::debug!(%error, "goodbye to the gateway not sent"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,140 @@
+//! Carries out control's orders.
+//!
+//! Part of the worker: starts and stops queues, and waits for the requests of an abandoned connection. Must not know: virtqueues, frames.
+
+use super::served_queue::Served;
+use super::{QUEUES, Worker};
+use crate::backend::link::Link;
+use crate::frontend::vhost::order::{Done, Order, QueueStart, Report};
+use crate::frontend::vhost::pending_request::Asked;
+use crate::frontend::vhost::queue::QueueError;
+use spline_types::{BlockOp, ByteRange};
+
+impl Worker {
+    pub(super) fn report(&self, done: Done) {
+        self.setup.reports.put(Report::Obeyed { worker: self.setup.number, done });
+    }
+
+    pub(super) fn obey_all(&mut self) {
+        for order in self.setup.orders.take() {
+            self.obey(order);
+        }
+    }
+
+    pub(super) fn obey(&mut self, order: Order) {
+        match order {
+            Order::Start(start) => return self.start(*start),
+            Order::Stop { queue } => {
+                return match self.queues.get_mut(&queue) {
+                    Some(served) => served.stopping = true,
+                    None => {
+                        let next_available = self.not_started.remove(&queue).unwrap_or_default();
+                        self.report(Done::Stopped { queue, next_available });
+                    }
+                };
+            }
+            Order::Bell { queue, bell, fd } => {
+                if let Some(served) = self.queues.get_mut(&queue)
+                    && let Err(why) = served.set(bell, fd, &self.poller, QUEUES + u64::from(queue))
+                {
+                    self.break_down(queue, why);
+                }
+            }
+            Order::Enable { queue, enabled } => {
+                // `finish` reports the end of a pause.
+                if self.queues.get_mut(&queue).is_some_and(|served| !served.enable(enabled)) {
+                    return;
+                }
+            }
+            Order::Memory { memory, rings } => {
+                for (queue, rings) in rings {
+                    if let Some(served) = self.queues.get_mut(&queue) {
+                        served.queue.remap(&memory, rings);
+                    }
+                }
+            }
+            // `finish` reports it when the last request has ended.
+            Order::Abandon => return self.abandon(),
+            Order::Join(hello) => {
+                let gateway = self.setup.gateway.clone();
+                self.link.get_or_insert_with(|| {
+                    Link::new(gateway, *hello, self.now).sharing(self.setup.takeover.clone())
+                });
+            }
+            Order::Reopen => {
+                if std::mem::take(&mut self.lost)
+                    && let Some(link) = &mut self.link
+                {
+                    link.reopen(self.now);
+                }
+            }
+            Order::End => {
+                self.ended = true;
+                return;
+            }
+        }
+        self.report(Done::Other);
+    }
+
+    pub(super) fn start(&mut self, start: QueueStart) {
+        let queue = start.queue;
+        let next_available = start.next_available;
+        match Served::new(start, &self.poller, QUEUES + u64::from(queue)) {
+            Ok(mut served) => {
+                self.setup.metrics.resubmitted.inc_by(served.queue.orphans() as u64);
+                if self.was_lost {
+                    served.fenced = served.queue.orphans();
+                }
+                if let Some(old) = self.queues.insert(queue, served) {
+                    old.end(&self.poller);
+                }
+            }
+            Err(why) => {
+                self.not_started.insert(queue, next_available);
+                self.setup.metrics.broken_queues.inc();
+                self.setup.reports.put(Report::Broken { queue, why });
+            }
+        }
+        self.report(Done::Started { queue });
+    }
+
+    /// The front-end has disconnected. Its memory is not touched any more: unsent requests are forgotten, sent ones are waited for.
+    pub(super) fn abandon(&mut self) {
+        for (_, served) in std::mem::take(&mut self.queues) {
+            if served.pausing.is_some() {
+                self.report(Done::Other);
+            }
+            served.end(&self.poller);
+        }
+        let nothing_open = self.table.is_empty();
+        let unsent: Vec<_> = self.table.unsent().collect();
+        unsent.into_iter().for_each(|id| drop(self.table.forget(id)));
+        self.table.contexts_mut(|asked| {
+            if let Asked::Guest(guest) = asked {
+                guest.abandoned = true;
+            }
+        });
+        self.abandoning = true;
+        if !nothing_open {
+            self.probe();
+        }
+    }
+
+    /// Sends a flush, which is harmless. Its answer proves that everything sent earlier on another link has ended.
+    pub(super) fn probe(&mut self) {
+        // One probe is enough: it is sent again on each new link until it is answered.
+        let mut is_asked = false;
+        self.table.contexts_mut(|asked| is_asked |= matches!(asked, Asked::Probe));
+        if !self.lost && !is_asked {
+            self.table.admit(BlockOp::Flush, ByteRange::EMPTY, false, Asked::Probe, self.now);
+        }
+    }
+
+    pub(super) fn break_down(&mut self, queue: u16, why: QueueError) {
+        if let Some(served) = self.queues.get_mut(&queue) {
+            served.break_down();
+            self.setup.metrics.broken_queues.inc();
+            self.setup.reports.put(Report::Broken { queue, why });
+        }
+    }
+}
