@@ -19,3 +19,12 @@ pub mod task;
 pub mod top;
 pub mod vhost;
 pub mod volume;
+
+/// Runs a short command, for which one thread is enough.
+pub(crate) fn block_on(command: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(command);
+    // Does not wait for a name that is still being resolved.
+    runtime.shutdown_background();
+    outcome
+}

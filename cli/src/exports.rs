@@ -10,11 +10,12 @@ pub(crate) mod systemd;
 pub mod take_over;
 mod unit;
 
-use crate::args;
+use crate::flags;
+use crate::flags::value::VOLUME_BYTES_MAX;
 use crate::ui::output::table;
 use anyhow::{Context, bail, ensure};
 use nbd_client::{NbdAddress, NbdClient};
-use nebd::files::{self, VOLUME_BYTES_MAX};
+use nebd::files;
 use nebd::status::{self, ExportStatus, Kind};
 use nebd::{LOOK_EVERY, Listen, NebdSpec, Reach};
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, flock};
@@ -52,15 +53,15 @@ impl Removed {
 }
 
 /// Makes the export of a snapshot read-only, which it need not be told.
-pub fn as_served(wanted: args::Export) -> args::Export {
+pub fn as_served(wanted: flags::Export) -> flags::Export {
     match crate::flags::value::snapshot(&wanted.volume) {
-        Ok(_) => args::Export { read_only: true, shared: false, ..wanted },
+        Ok(_) => flags::Export { read_only: true, shared: false, ..wanted },
         Err(_) => wanted,
     }
 }
 
 /// The directory of the sockets, logs and status files.
-fn dir(wanted: &args::Export) -> anyhow::Result<PathBuf> {
+fn dir(wanted: &flags::Export) -> anyhow::Result<PathBuf> {
     Ok(std::path::absolute(&wanted.runtime_dir)?.join("nebd"))
 }
 
@@ -68,7 +69,7 @@ fn dir(wanted: &args::Export) -> anyhow::Result<PathBuf> {
 ///
 /// # Errors
 /// As [`serving`].
-pub fn known(kind: Kind, wanted: &args::Export) -> anyhow::Result<Option<ExportStatus>> {
+pub fn known(kind: Kind, wanted: &flags::Export) -> anyhow::Result<Option<ExportStatus>> {
     if let Some(found) = serving(kind, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)? {
         return Ok(Some(found));
     }
@@ -80,7 +81,7 @@ pub fn known(kind: Kind, wanted: &args::Export) -> anyhow::Result<Option<ExportS
 ///
 /// # Errors
 /// If the working directory is unknown, the path is too long for a socket, or an existing export does not begin to serve.
-pub fn default_nbd(wanted: &args::Export) -> anyhow::Result<NbdAddress> {
+pub fn default_nbd(wanted: &flags::Export) -> anyhow::Result<NbdAddress> {
     let there = known(Kind::Nbd, wanted)?.and_then(|export| export.nbd_addresses().next());
     there.map_or_else(|| default_socket(wanted, Kind::Nbd).map(NbdAddress::Unix), Ok)
 }
@@ -89,12 +90,12 @@ pub fn default_nbd(wanted: &args::Export) -> anyhow::Result<NbdAddress> {
 ///
 /// # Errors
 /// As there.
-pub fn default_vhost(wanted: &args::Export, known: Option<&ExportStatus>) -> anyhow::Result<PathBuf> {
+pub fn default_vhost(wanted: &flags::Export, known: Option<&ExportStatus>) -> anyhow::Result<PathBuf> {
     let there = known.and_then(|export| export.sockets.first().map(PathBuf::from));
     there.map_or_else(|| default_socket(wanted, Kind::Vhost), Ok)
 }
 
-pub(crate) fn default_socket(wanted: &args::Export, kind: Kind) -> anyhow::Result<PathBuf> {
+pub(crate) fn default_socket(wanted: &flags::Export, kind: Kind) -> anyhow::Result<PathBuf> {
     files::socket(&dir(wanted)?, kind, &wanted.volume, &status::read_every(&wanted.runtime_dir)?)
 }
 
@@ -102,7 +103,7 @@ pub(crate) fn default_socket(wanted: &args::Export, kind: Kind) -> anyhow::Resul
 ///
 /// # Errors
 /// If the working directory is unknown, or the status files can not be read.
-pub fn spec(wanted: args::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
+pub fn spec(wanted: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
     let wanted = as_served(wanted);
     let (dir, kind) = (dir(&wanted)?, listen.kind());
     Ok(NebdSpec {
@@ -126,7 +127,7 @@ pub fn spec(wanted: args::Export, listen: Listen, migrate: bool) -> anyhow::Resu
 /// # Errors
 /// Why the volume is not served, or how an existing export differs.
 pub fn start(
-    wanted: args::Export,
+    wanted: flags::Export,
     listen: Listen,
     migrate: bool,
 ) -> anyhow::Result<(NebdSpec, ExportStatus)> {

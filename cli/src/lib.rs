@@ -4,11 +4,8 @@
 //! processes (for `dev` only), the cluster's client (for [`transfer`] only). Must never know: the data plane's protocols, raft, formats on
 //! disk.
 //!
-//! Modules in the order of a command: [`args`] → [`commands::volume`], [`commands::snapshot`], [`commands::clone`], [`commands::nbd`],
-//! [`commands::vhost`], [`commands::cluster`], [`commands::backup`], [`commands::schedule`], [`commands::task`], [`commands::libvirt`],
-//! [`commands::host`], [`commands::join`], [`commands::authority`], [`commands::audit`], [`commands::gateway`], [`commands::top`],
-//! [`commands::dev`] → [`ui::confirm`] → [`service`] → [`mds`], [`ui::limits`], [`commands::nbd::map`], [`exports`], [`exports::nebd`],
-//! [`exports::nbd_client`] → [`ui::shell`] → [`ui::progress`], [`ui::output`], [`ui::exit`].
+//! A command passes [`args`] → [`commands`] → [`exports`] (nebd's processes), [`mds`] or [`gateway_admin`] (calls) → [`ui`] (output and
+//! exit status). [`flags`] has what several commands take.
 
 pub mod args;
 pub mod commands;
@@ -16,11 +13,13 @@ pub mod exports;
 pub mod flags;
 pub mod gateway_admin;
 pub mod mds;
+pub mod names;
 mod reach;
 pub mod service;
 pub mod transfer;
 pub mod ui;
 
+use crate::commands::block_on;
 use clap::CommandFactory;
 use spline_process::{VERSION, environment};
 use std::process::ExitCode;
@@ -58,7 +57,7 @@ pub fn main() -> ExitCode {
 /// Whether a command has the statuses of [`ui::exit`].
 fn tells_why(command: &args::Command) -> bool {
     use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Status, Top, Volume};
-    matches!(command, Volume(args::Volume::Transfer(_)))
+    matches!(command, Volume(commands::volume::VolumeCommand::Transfer(_)))
         || !matches!(
             command,
             Volume(_)
@@ -100,9 +99,11 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Backup(command) => block_on(commands::backup::run(command, &mds()?, output)),
         args::Command::Task(command) => block_on(commands::task::run(command, &mds()?, output)),
         args::Command::Cluster(command) => block_on(commands::cluster::run(command, &mds()?, output)),
-        args::Command::Status { wait, copysets } => {
-            block_on(commands::cluster::run(args::Cluster::Status { wait, copysets }, &mds()?, output))
-        }
+        args::Command::Status { wait, copysets } => block_on(commands::cluster::run(
+            commands::cluster::ClusterCommand::Status { wait, copysets },
+            &mds()?,
+            output,
+        )),
         args::Command::Mds(command) => block_on(commands::mds::run(command, &mds()?, output)),
         args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
         args::Command::Top(wanted) => block_on(commands::top::run(wanted, &mds()?, output)),
@@ -126,21 +127,18 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
 fn exported(command: &args::Command) -> Option<&str> {
     use args::Command::{Export, Nbd, Vhost};
     match command {
-        Nbd(args::Nbd::Export(args::NbdExport { export, migrate: false, .. }))
-        | Nbd(args::Nbd::Map(args::Map { export, .. }))
-        | Vhost(args::Vhost::Export(args::VhostExport { export, migrate: false, .. })) => {
-            Some(&export.volume)
-        }
+        Nbd(commands::nbd::NbdCommand::Export(commands::nbd::NbdExportFlags {
+            export,
+            migrate: false,
+            ..
+        }))
+        | Nbd(commands::nbd::NbdCommand::Map(commands::nbd::MapFlags { export, .. }))
+        | Vhost(commands::vhost::VhostCommand::Export(commands::vhost::VhostExportFlags {
+            export,
+            migrate: false,
+            ..
+        })) => Some(&export.volume),
         Export(commands::export::ExportCommand::Start(start)) if !start.migrate => Some(&start.volume),
         _ => None,
     }
-}
-
-/// Runs a short command, for which one thread is enough.
-fn block_on(command: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(command);
-    // Does not wait for a name that is still being resolved.
-    runtime.shutdown_background();
-    outcome
 }

@@ -13,7 +13,8 @@ pub mod recovery;
 pub mod snapshots;
 pub(crate) mod tasks;
 
-use crate::args::GATEWAY_ADMIN;
+use crate::flags::ADMIN_VARIABLE;
+use crate::flags::GATEWAY_ADMIN;
 use crate::flags::value::ItsSnapshots;
 use crate::gateway_admin::{Admin, GatewayStatus};
 use crate::service::Service;
@@ -49,8 +50,6 @@ const FOLLOWED_LOOK: Duration = Duration::from_millis(100);
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
 const PAGE_VOLUMES: u32 = 1000;
-/// Environment variable with the gateway's address, the same as for `spline gateway`.
-pub(crate) const ADMIN_VARIABLE: &str = "SPLINE_GATEWAY_ADMIN";
 /// Its value if no gateway should be asked.
 const NO_GATEWAY: &str = "none";
 

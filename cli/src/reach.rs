@@ -3,8 +3,8 @@
 //! Called by `main` for the commands that need the cluster. Only reads the host's directory. On a host that has not joined, the
 //! addresses are used as they are given. Must not know any call.
 
-use crate::args::{GATEWAY_ADMIN, Global, MDS, RUNTIME_DIR};
-use crate::mds::ADMIN_VARIABLE;
+use crate::flags::ADMIN_VARIABLE;
+use crate::flags::{GATEWAY_ADMIN, Global, MDS, RUNTIME_DIR};
 use spline_process::environment::variable;
 use spline_trust::{HostDir, Settings, Trust};
 use std::net::{SocketAddr, ToSocketAddrs};

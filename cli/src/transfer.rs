@@ -16,7 +16,7 @@ mod save;
 mod sink;
 mod source;
 
-use crate::args::BlockSizeArg;
+use crate::flags::BlockSizeArg;
 use crate::flags::value;
 use crate::mds::MdsClient;
 use crate::ui::exit::{self, Refused};

@@ -5,15 +5,12 @@
 //! Knows: links to nebd, sessions, engines, limits of each volume.
 //! Must never know: NBD, vhost-user, what is connected to nebd; raft, how chunkservers store data.
 //!
-//! A link begins in `listener` → `link` → `registry` → `session`. A request on it goes through `link` → `throttle` → `admission` →
-//! `session` → [`engine`], and for a volume of the cluster on through `engine/cluster` → `fanout` → `split`. Its answer returns the same
-//! way.
-//!
-//! Besides these, [`config`] holds the settings, `buffer` and `regions` hold the data of requests, `metrics` counts, `service` serves
-//! operators, [`upgrade`] replaces the process, and `watchdog` tells systemd that the gateway makes progress.
+//! A request passes `link` → `session` (limits, admission) → [`engine`], and its answer returns the same way. `service` serves operators
+//! and systemd, and [`upgrade`] replaces the process.
 
 #![deny(unsafe_code)]
 
+mod clock;
 pub mod config;
 pub mod engine;
 pub mod upgrade;

@@ -23,11 +23,12 @@ mod tests;
 use crate::engine::EngineAnswer;
 use crate::engine::buffer::BufferPool;
 use crate::metrics::Metrics;
+use crate::session::Parted;
+pub(crate) use crate::session::frozen_link::Facts;
 use crate::session::registry::Registry;
 use crate::session::{Access, Caller, Membership, Order, Session};
 use event_loops::EventLoops;
 use hello::Carrier;
-pub(crate) use hello::Facts;
 use spline_link::ring::GatewayRing;
 use spline_link::{LinkError, Message};
 use spline_types::{BlockOp, BlockRequest, Fault};
@@ -93,7 +94,7 @@ enum Ending {
     /// A newer session has the volume.
     Lost,
     /// The next process of this gateway continues the link.
-    Frozen(ring::Freeze),
+    Frozen(crate::session::frozen_link::Freeze),
 }
 
 impl std::fmt::Display for Ending {
@@ -142,7 +143,7 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
 /// future is polled. Just before the first request is taken, `begun` receives how long the link was not served; it is dropped if the
 /// link can not be resumed.
 pub(crate) fn resume(
-    frozen: ring::Frozen,
+    frozen: crate::session::frozen_link::Frozen,
     session: Arc<Session>,
     links: Arc<Links>,
     begun: oneshot::Sender<Duration>,
@@ -186,9 +187,6 @@ fn rejoin(socket: OwnedFd, facts: Facts, session: &Arc<Session>) -> io::Result<R
     let membership = session.join(Caller { instance: facts.instance, access, socket: &socket, ring: true });
     Ok((stream, socket, membership))
 }
-
-/// The socket of a nebd that has ended. nebd waits until it is closed, which tells it that the volume has been given back.
-pub(crate) type Parted = Option<Arc<OwnedFd>>;
 
 /// Serves a link with a ring until it ends, unless it could not be made.
 async fn serve_ring(

@@ -5,15 +5,16 @@
 //! `replay_before_new` and `no_late_duplicate` (a new link is served only when the requests of its predecessors have ended).
 
 pub(crate) mod admission;
+pub(crate) mod frozen_link;
 mod loans;
 pub(crate) mod registry;
 pub(crate) mod throttle;
 
 use crate::engine::{Engine, EngineAnswer, Standing, Turn, Wanted};
-use crate::link::ring::Freeze;
 use crate::metrics::VolumeMetrics;
 use admission::Admission;
 use bytes::Bytes;
+use frozen_link::Freeze;
 use futures_util::future::BoxFuture;
 pub(crate) use loans::Loans;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -343,3 +344,6 @@ pub(crate) fn hung_up(socket: &Weak<OwnedFd>) -> bool {
     let now = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut fds, Some(&now)).is_ok_and(|ready| ready > 0)
 }
+
+/// The socket of a nebd that has ended. nebd waits until it is closed, which tells it that the volume has been given back.
+pub(crate) type Parted = Option<Arc<OwnedFd>>;

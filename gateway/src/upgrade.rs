@@ -42,12 +42,3 @@ pub use receiver::Predecessor;
 pub(crate) use receiver::Sockets;
 pub(crate) use rollback::Reopening;
 pub(crate) use sender::{HandOver, Passing, UpgradeError, Upgraded};
-
-use rustix::time::{ClockId, clock_gettime};
-
-/// The monotonic clock, which all processes of a machine share, in nanoseconds.
-pub(crate) fn monotonic_ns() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    // Counted from the start of the machine, so neither negative nor beyond 64 bits.
-    (now.tv_sec as u64) * 1_000_000_000 + now.tv_nsec as u64
-}

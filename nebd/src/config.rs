@@ -2,8 +2,6 @@
 //!
 //! Read and checked once by `main`. Everything after that uses [`Checked`], one for each export.
 
-use crate::backend::status_file::Kind;
-use crate::frontend::device::Known;
 use crate::sys::user::Account;
 use anyhow::{Context, Error, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -425,6 +423,28 @@ impl ExportConfig {
 fn default_threads(queues: u16) -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     queues.min(THREADS_DEFAULT_MAX).min(u16::try_from(cores).unwrap_or(u16::MAX))
+}
+
+/// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of no use any more once another host has
+/// written the volume, or another volume has its name. So each nebd tells the keeper, and learns it from the keeper when it starts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Known {
+    /// The session's epoch.
+    pub epoch: u64,
+    /// The volume's identity, in two numbers.
+    pub identity: (u64, u64),
+}
+
+/// The way in which guests use the volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// NBD.
+    Nbd,
+    /// A vhost-user-blk device.
+    Vhost,
+    /// A block device of this host.
+    Device,
 }
 
 #[cfg(test)]

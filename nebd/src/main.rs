@@ -3,7 +3,9 @@
 use anyhow::{Context, ensure};
 use clap::Parser;
 use prometheus_client::registry::Registry;
+use spline_nebd::Config;
 use spline_nebd::config::ExportConfig;
+use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::device::supervisor;
 use spline_nebd::frontend::resources::Doors;
 use spline_nebd::metrics::Families;
@@ -12,7 +14,6 @@ use spline_nebd::sandbox::notify::Herald;
 use spline_nebd::sandbox::porter;
 use spline_nebd::sandbox::porter::event_loop::Orders;
 use spline_nebd::sandbox::porter::grant::Grant;
-use spline_nebd::{Config, Nebd};
 use spline_process::config::address;
 use spline_process::flags::exit_code;
 use spline_process::signals::Stop;
@@ -234,7 +235,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let stoppers = running.iter().map(|(_, nebd)| nebd.stopper()).collect::<anyhow::Result<Vec<_>>>()?;
     std::thread::Builder::new().name("signals".into()).stack_size(WAITER_STACK_BYTES).spawn(move || {
         stop.wait();
-        stoppers.iter().for_each(spline_nebd::Stopper::stop);
+        stoppers.iter().for_each(spline_nebd::frontend::Stopper::stop);
     })?;
     let parts = running.len();
     let (tell, events) = channel();

@@ -1,7 +1,7 @@
 //! Metrics of nebd, `spline_nebd_*`. Each thread has its own handles and looks them up only once, so that counting takes no lock and no
 //! look-up on the IO path.
 
-use crate::backend::status_file::Turn;
+use crate::turn::Turn;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

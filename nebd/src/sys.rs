@@ -2,5 +2,7 @@
 
 pub mod allocator;
 pub mod poller;
+pub(crate) mod random;
 pub mod socket;
+pub mod uring;
 pub mod user;

@@ -2,10 +2,10 @@
 //!
 //! Called by `main`. Must not know generated types or which actions there are.
 
-use crate::flags::value;
 use crate::mds::MdsClient;
 use crate::mds::audit::Entry;
-use crate::ui::output::{Output, table, unix_ms, utc};
+use crate::mds::audit::Filter;
+use crate::ui::output::{Output, table, utc};
 
 /// What to show.
 #[derive(Debug, clap::Args)]
@@ -18,37 +18,6 @@ pub struct Audit {
     /// Show all that match
     #[arg(long, conflicts_with = "last")]
     all: bool,
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Filter {
-    /// Only what was done to this volume, snapshot, host, store or the like
-    #[arg(value_name = "NAME")]
-    pub(crate) about: Option<String>,
-    /// Only this action, such as volume.delete, or this kind, such as volume
-    #[arg(long)]
-    pub(crate) action: Option<String>,
-    /// Only calls of this user
-    #[arg(long)]
-    pub(crate) user: Option<String>,
-    /// Only calls from this host: its name or its IP address
-    #[arg(long)]
-    pub(crate) host: Option<String>,
-    /// Only calls that have failed, or whose outcome is unknown
-    #[arg(long)]
-    pub(crate) failed: bool,
-    /// Only from this time on: how long ago, such as 2h, or a time in UTC, such as 2026-03-01 or 2026-03-01T14:00
-    #[arg(long, value_name = "TIME", value_parser = time)]
-    pub(crate) since: Option<u64>,
-    /// Only before this time
-    #[arg(long, value_name = "TIME", value_parser = time)]
-    pub(crate) until: Option<u64>,
-    /// Only entries with a lower number: the page before
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) before: Option<u64>,
-    /// Only entries with a higher number: what is new since then
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) after: Option<u64>,
 }
 
 /// Prints entries, the newest last.
@@ -87,21 +56,11 @@ fn row(entry: &Entry) -> Vec<String> {
     ]
 }
 
-/// Milliseconds since 1970.
-fn time(text: &str) -> Result<u64, String> {
-    let dated = |rest| format!("{}{rest}", text.trim_end_matches('Z')).parse::<chrono::NaiveDateTime>().ok();
-    // A plus means the future, and a long number is a date or a Unix time.
-    let is_ago = !text.starts_with('+') && (text.len() < 8 || text.contains(char::is_alphabetic));
-    match (["", ":00", "T00:00:00"].into_iter().find_map(dated), value::seconds(text)) {
-        (Some(time), _) => Ok(time.and_utc().timestamp_millis().try_into().unwrap_or(0)),
-        (None, Ok(seconds)) if is_ago => Ok(unix_ms().saturating_sub(u64::from(seconds) * 1000)),
-        (None, _) => Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flags::value::time;
+    use crate::ui::output::unix_ms;
 
     #[test]
     fn a_time_is_read_as_it_is_printed_or_shorter() {

@@ -8,9 +8,9 @@ pub mod scrub;
 pub mod settings;
 mod status;
 
-use crate::args;
 use crate::mds::MdsClient;
 use crate::ui::output::Output;
+use clap::Subcommand;
 
 /// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not known.
 pub const NOT_SERVING: u8 = 3;
@@ -24,14 +24,14 @@ pub struct NotServing;
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer. [`NotServing`] if the status was printed and nothing needs to be added.
-pub async fn run(command: args::Cluster, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(command: ClusterCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     match command {
-        args::Cluster::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
-        args::Cluster::Disks(command) => disks::run(command, mds, output).await,
-        args::Cluster::Access(command) => access::run(command, mds, output).await,
-        args::Cluster::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
-        args::Cluster::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
-        args::Cluster::Upgrade { force } => upgrade(force, mds, output).await,
+        ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
+        ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
+        ClusterCommand::Access(command) => access::run(command, mds, output).await,
+        ClusterCommand::Scrub(wanted) => scrub::run(&wanted, mds, output).await,
+        ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
+        ClusterCommand::Upgrade { force } => upgrade(force, mds, output).await,
     }
 }
 
@@ -51,4 +51,54 @@ async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<
             "the cluster has gone on from level {from} to {level}; older builds are refused from now on\n"
         ),
     })
+}
+
+/// Commands on the cluster.
+#[derive(Subcommand, Debug)]
+pub enum ClusterCommand {
+    /// Show chunkservers and copysets, and whether guests can write
+    #[command(
+        after_help = "Examples:\n  spline cluster status --copysets\n  spline cluster status --wait 1min\n\nExit status:\n  0  guests can write, even if a replica is missing\n  1  no metadata server answers, or --wait ended before the cluster was healthy\n  2  wrong usage\n  3  guests' writes wait or are refused, or their state is not known yet; lines that begin with ! say why"
+    )]
+    Status {
+        /// Wait until every copyset is healthy, at most for this time, such as 1min or 60 (seconds); then fail, and say what is missing
+        #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
+        wait: Option<u32>,
+        /// List every copyset, not only the first that are not healthy
+        #[arg(long)]
+        copysets: bool,
+    },
+    /// Commands on disks.
+    #[command(flatten)]
+    Disks(crate::commands::cluster::disks::Command),
+    /// Commands that close and open the cluster.
+    #[command(flatten)]
+    Access(crate::commands::cluster::access::Command),
+    /// Check all disks: read every block, compare the replicas, and mend what is damaged. The chunkservers also do that all the time, slowly
+    #[command(
+        after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was mended\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
+    )]
+    Scrub(scrub::ScrubFlags),
+    /// Change settings of the cluster, or show them. They have the keys of mds.toml, and win over that file on every metadata server
+    #[command(
+        after_help = "Examples:\n  spline cluster set                       show all\n  spline cluster set replicas=3 rebuild_after=30min"
+    )]
+    Set {
+        /// What to change, such as replicas=3
+        #[arg(value_name = "KEY=VALUE", value_parser = crate::flags::size::setting)]
+        settings: Vec<String>,
+        /// Also lower the number of replicas, which deletes copies of all data
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Finish an upgrade: let the cluster use the features of the new build, once all servers and gateways run it. Before this command,
+    /// each of them can go back to the old build; afterwards older builds are refused
+    #[command(
+        after_help = "Example, after the new build is installed on all hosts and all servers and gateways are restarted or reloaded:\n  spline cluster upgrade"
+    )]
+    Upgrade {
+        /// Upgrade even if gateways that no longer exist have not given their volumes back
+        #[arg(long)]
+        force: bool,
+    },
 }

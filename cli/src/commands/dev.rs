@@ -12,17 +12,19 @@ pub mod instructions;
 pub mod parts;
 pub mod state;
 
-use crate::args;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::{Listen, NebdSpec};
 use crate::mds::MdsClient;
 use crate::ui::output::Output;
 use anyhow::Context;
+use clap::Args;
 use exports::Exports;
 use parts::Parts;
+use spline_process::config::path;
 use spline_process::signals::Stop;
 use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
 use state::DevDir;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
 
@@ -41,7 +43,7 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// What could not be started, or what the check found.
-pub fn run(wanted: &args::Dev, output: Output) -> anyhow::Result<()> {
+pub fn run(wanted: &DevFlags, output: Output) -> anyhow::Result<()> {
     let began = Instant::now();
     let dir = DevDir::open(&wanted.dir, wanted.fresh)?;
     spline_process::logs::init_to_file("dev", &dir.log(), "info,openraft=error")?;
@@ -57,7 +59,7 @@ pub fn run(wanted: &args::Dev, output: Output) -> anyhow::Result<()> {
 
 /// Does everything that happens while the parts run. The caller stops the parts, whatever the result is.
 fn serve(
-    wanted: &args::Dev,
+    wanted: &DevFlags,
     output: Output,
     dir: &DevDir,
     runtime: &tokio::runtime::Runtime,
@@ -137,4 +139,22 @@ async fn ready_volume(dir: &DevDir, name: &str, size: ByteSize) -> anyhow::Resul
     let volumes = mds.list().await?;
     let mut names = (1..).map(|number| format!("disk{number}"));
     Ok((left, names.find(|name| volumes.iter().all(|volume| volume.name != *name)).unwrap_or_default()))
+}
+
+/// How to run the cluster for trying Spline.
+#[derive(Args, Debug)]
+pub struct DevFlags {
+    /// Directory of all data, sockets and logs
+    #[arg(long, default_value = ".dev", value_name = "DIR", value_parser = path::parser())]
+    pub dir: PathBuf,
+    /// Write data through NBD, read it back and verify it, report the result, and stop
+    #[arg(long)]
+    pub check: bool,
+    /// Delete the data of earlier runs first, without asking
+    #[arg(long)]
+    pub fresh: bool,
+    /// Number of raft groups of a new cluster. A real cluster has about a hundred for each host, but here three chunkservers in one
+    /// process elect all their leaders at the same time
+    #[arg(long, default_value_t = 12, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub copysets: u32,
 }

@@ -2,11 +2,12 @@
 //!
 //! Called by `main`. Must not know how an export's process is run.
 
-use crate::args::{self, GatewayAddress};
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
 use crate::exports::{clients, managed, take_over};
+use crate::flags;
+use crate::flags::GatewayAddress;
 use crate::flags::value;
 use crate::ui::exit::HELP;
 use crate::ui::output::Output;
@@ -61,7 +62,7 @@ pub enum ExportCommand {
 #[derive(Args, Debug)]
 pub struct RuntimeDir {
     /// Directory of the status files
-    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = args::RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = flags::RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
     pub runtime_dir: PathBuf,
 }
 
@@ -69,7 +70,7 @@ pub struct RuntimeDir {
 #[derive(Args, Debug)]
 pub struct Host {
     /// Link socket of this host's gateway
-    #[arg(long, env = "SPLINE_GATEWAY", default_value = args::GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
+    #[arg(long, env = "SPLINE_GATEWAY", default_value = flags::GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
     pub gateway: PathBuf,
     /// Where the exports are.
     #[command(flatten)]
@@ -78,8 +79,8 @@ pub struct Host {
 
 impl Host {
     /// An ordinary export of this host.
-    pub fn export(&self, volume: &str, read_only: bool) -> args::Export {
-        args::Export {
+    pub fn export(&self, volume: &str, read_only: bool) -> flags::Export {
+        flags::Export {
             volume: volume.to_owned(),
             read_only,
             shared: false,
@@ -101,7 +102,7 @@ pub struct Start {
     /// Refuse writes
     #[arg(long)]
     read_only: bool,
-    #[arg(long, conflicts_with = "read_only", help = args::MIGRATE)]
+    #[arg(long, conflicts_with = "read_only", help = flags::MIGRATE)]
     pub(crate) migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
@@ -163,7 +164,7 @@ pub fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
             output.print(&Stopped { volume, stopped }, |told| format!("{what}: volume={}", told.volume))
         }
         ExportCommand::TakeOver { volume, force, at, dir } => {
-            crate::block_on(take_over::run(&volume, force, &at, &dir.runtime_dir, output))
+            crate::commands::block_on(take_over::run(&volume, force, &at, &dir.runtime_dir, output))
         }
         ExportCommand::Ls(RuntimeDir { runtime_dir }) => {
             let mut found = status::read_every(&runtime_dir)?;

@@ -2,23 +2,26 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
-use crate::args;
+use crate::flags::GatewayAddress;
 use crate::gateway_admin::{Admin, GatewayStatus, Upgraded, VolumeSession};
 use crate::ui::output::{Output, ago, table, unix_ms};
 use anyhow::Context;
+use clap::Subcommand;
+use spline_process::config::path;
 use spline_types::ByteSize;
+use std::path::PathBuf;
 
 /// Carries out one command on a gateway.
 ///
 /// # Errors
 /// What the gateway says, or that it does not answer.
-pub async fn run(command: args::Gateway, output: Output) -> anyhow::Result<()> {
+pub async fn run(command: GatewayCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        args::Gateway::Status { at } => {
+        GatewayCommand::Status { at } => {
             let status = Admin::connect(&at.admin).await?.status().await?;
             output.print(&status, |status| human(status, unix_ms()))
         }
-        args::Gateway::Upgrade { binary, at } => {
+        GatewayCommand::Upgrade { binary, at } => {
             // The gateway may have another current directory.
             let binary = binary.map(std::path::absolute).transpose().context("path of the new binary")?;
             let upgraded = Admin::connect(&at.admin).await?.upgrade(binary.as_deref()).await?;
@@ -78,6 +81,32 @@ fn links(session: &VolumeSession) -> String {
     let kinds: Vec<_> =
         kinds.iter().filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}")).collect();
     if kinds.is_empty() { "-".to_owned() } else { kinds.join(", ") }
+}
+
+/// Commands on a gateway.
+#[derive(Subcommand, Debug)]
+pub enum GatewayCommand {
+    /// Show the gateway's version and the volumes that it serves
+    #[command(after_help = "Examples:\n  spline gateway status\n  spline gateway status --json")]
+    Status {
+        /// Where to ask.
+        #[command(flatten)]
+        at: GatewayAddress,
+    },
+    /// Replace the running gateway by a new process, which takes over its volumes. Guests notice only a pause of milliseconds. If the new
+    /// process can not serve, the old one keeps running, and the command fails with the reason
+    #[command(
+        after_help = "Examples:\n  spline gateway upgrade                 start the binary at the path with which the gateway was started\n  spline gateway upgrade --binary /usr/lib/spline-0.2/spline-gateway"
+    )]
+    Upgrade {
+        /// The new binary. It and its directories must belong to root or to the gateway's user (default: the path with which the running
+        /// gateway was started)
+        #[arg(long, value_name = "PATH", value_parser = path::parser())]
+        binary: Option<PathBuf>,
+        /// Where to ask.
+        #[command(flatten)]
+        at: GatewayAddress,
+    },
 }
 
 #[cfg(test)]

@@ -10,10 +10,10 @@ mod follow;
 pub mod print;
 mod tags;
 
-use crate::args::GatewayAddress;
 use crate::commands::export::{Host, RuntimeDir};
 use crate::exports::nebd::{LOOK_EVERY, files, last_error, status};
 use crate::exports::{self, managed};
+use crate::flags::GatewayAddress;
 use crate::flags::value::{is_of_cluster, snapshot};
 use crate::ui::exit::Refused;
 use crate::ui::output::Output;
@@ -76,7 +76,7 @@ pub fn run(command: LibvirtCommand, output: Output) -> anyhow::Result<()> {
     match command {
         LibvirtCommand::Hook(hook) => hook.run(),
         LibvirtCommand::Follow { domain, volumes, at, dir } => {
-            crate::block_on(follow::run(&domain, &volumes, &at, &dir.runtime_dir, output))
+            crate::commands::block_on(follow::run(&domain, &volumes, &at, &dir.runtime_dir, output))
         }
     }
 }

@@ -4,12 +4,12 @@
 
 pub mod backup;
 
-use crate::args;
 use crate::commands::cluster::NotServing;
 use crate::mds::MdsClient;
 use crate::mds::members::{Group, Member};
 use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
+use clap::Subcommand;
 use std::time::{Duration, Instant};
 
 /// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.
@@ -21,12 +21,12 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no leader.
-pub async fn run(command: args::Mds, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(command: MdsCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     match command {
-        args::Mds::Status => status(&client, output).await,
-        args::Mds::Backup(command) => crate::commands::mds::backup::run(command, &client, output).await,
-        args::Mds::Rm { id } => remove(&client, id, output).await,
+        MdsCommand::Status => status(&client, output).await,
+        MdsCommand::Backup(command) => crate::commands::mds::backup::run(command, &client, output).await,
+        MdsCommand::Rm { id } => remove(&client, id, output).await,
     }
 }
 
@@ -79,4 +79,23 @@ fn row(member: &Member) -> Vec<String> {
 
 fn warnings(group: &Group) -> String {
     group.warnings.iter().map(|warning| format!("! {warning}\n")).collect()
+}
+
+/// Commands on the metadata servers.
+#[derive(Subcommand, Debug)]
+pub enum MdsCommand {
+    /// Show the metadata servers: which one leads, and how far the others are
+    #[command(
+        after_help = "Example:\n  spline mds status\n\nExit status:\n  0  a server leads\n  1  no server answers\n  2  wrong usage\n  3  no server leads"
+    )]
+    Status,
+    /// Remove a metadata server, whether it runs or not. To replace it, start the new one first
+    #[command(after_help = "Example:\n  spline mds rm 3")]
+    Rm {
+        /// The server's id, as `mds status` shows it
+        id: u32,
+    },
+    /// Backups, and what follows a restore.
+    #[command(flatten)]
+    Backup(crate::commands::mds::backup::BackupCommand),
 }

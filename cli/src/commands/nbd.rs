@@ -5,14 +5,17 @@
 pub mod map;
 pub mod tls;
 
-use crate::args;
 use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Listen, Reach};
+use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
 use crate::ui::output::Output;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::ser::SerializeSeq;
+use spline_nbd_device::Device;
+use spline_process::config::path;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -48,9 +51,9 @@ impl Serialize for Found {
 ///
 /// # Errors
 /// Why the export does not serve, or the status files can not be read.
-pub fn run(command: args::Nbd, output: Output) -> anyhow::Result<()> {
+pub fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        args::Nbd::Export(wanted) => {
+        NbdCommand::Export(wanted) => {
             let exported = export(wanted)?;
             // Standard output contains only the URI, for scripts.
             if let Some(address) = exported.metrics.filter(|_| !output.json) {
@@ -58,25 +61,25 @@ pub fn run(command: args::Nbd, output: Output) -> anyhow::Result<()> {
             }
             output.print(&exported, |exported| format!("{}\n", exported.uri))
         }
-        args::Nbd::Rm { volume, runtime_dir } => {
+        NbdCommand::Rm { volume, runtime_dir } => {
             output.print(&exports::remove(Kind::Nbd, &volume, &runtime_dir)?, exports::Removed::line)
         }
-        args::Nbd::Map(args::Map { export, device }) => {
+        NbdCommand::Map(MapFlags { export, device }) => {
             output.print(&map::map(export, device)?, |mapped| mapped.device.clone())
         }
-        args::Nbd::Unmap { target, force, runtime_dir } => {
+        NbdCommand::Unmap { target, force, runtime_dir } => {
             output.print(&map::unmap(&target, force, &runtime_dir)?, map::Unmapped::line)
         }
-        args::Nbd::UnmapAll { until_stuck, runtime_dir } => {
+        NbdCommand::UnmapAll { until_stuck, runtime_dir } => {
             let patience = until_stuck.map(|seconds| Duration::from_secs(seconds.into()));
             let unmapped = map::unmap_all(patience, &runtime_dir)?;
             output.print(&unmapped, |all| all.iter().map(map::Unmapped::line).collect())
         }
-        args::Nbd::MapAll(wanted) => map::map_all(wanted, output),
-        args::Nbd::Client(command) => crate::commands::nbd::tls::client(command, output),
-        args::Nbd::Certify(wanted) => crate::commands::nbd::tls::certify(wanted, output),
-        args::Nbd::Xml(wanted) => crate::commands::libvirt::print::nbd(&wanted, output),
-        args::Nbd::Ls { runtime_dir } => {
+        NbdCommand::MapAll(wanted) => map::map_all(wanted, output),
+        NbdCommand::Client(command) => crate::commands::nbd::tls::client(command, output),
+        NbdCommand::Certify(wanted) => crate::commands::nbd::tls::certify(wanted, output),
+        NbdCommand::Xml(wanted) => crate::commands::libvirt::print::nbd(&wanted, output),
+        NbdCommand::Ls { runtime_dir } => {
             let found = Found {
                 exports: status::read_all(&runtime_dir, Kind::Nbd)?,
                 devices: map::list(&runtime_dir)?,
@@ -90,7 +93,7 @@ pub fn run(command: args::Nbd, output: Output) -> anyhow::Result<()> {
     }
 }
 
-fn export(wanted: args::NbdExport) -> anyhow::Result<Exported> {
+fn export(wanted: NbdExportFlags) -> anyhow::Result<Exported> {
     let listen = match (wanted.tcp, wanted.socket) {
         (Some(address), _) => NbdAddress::Tcp(address),
         (None, Some(path)) => NbdAddress::Unix(std::path::absolute(path)?),
@@ -116,4 +119,104 @@ fn export(wanted: args::NbdExport) -> anyhow::Result<Exported> {
     };
     let pid = export.pid;
     Ok(Exported { uri, pid, volume: spec.volume, log: spec.log, metrics: export.metrics })
+}
+
+/// Commands on NBD exports.
+#[derive(Subcommand, Debug)]
+pub enum NbdCommand {
+    /// Start a nebd process that serves a volume, wait until it is ready, and print its NBD URI. If the volume is exported already, only
+    /// print the URI
+    #[command(
+        after_help = "Examples:\n  spline nbd export disk0 --socket /tmp/disk0.sock\n  spline nbd export disk0 --tcp 127.0.0.1:10809 --read-only"
+    )]
+    Export(NbdExportFlags),
+    /// Stop the nebd process that serves a volume. Its clients are disconnected; the volume is not deleted
+    #[command(after_help = "Example:\n  spline nbd rm disk0")]
+    Rm {
+        /// The volume, as `nbd ls` shows it
+        volume: String,
+        /// Directory of the status files
+        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        runtime_dir: PathBuf,
+    },
+    /// Make a volume a block device of this host, wait until it is there, and print the device. A volume that is mapped already keeps its
+    /// device. Needs root
+    #[command(
+        after_help = "Examples:\n  spline nbd map disk0\n  spline nbd map vm/web /dev/nbd3 --read-only\n  mount $(spline nbd map disk0) /mnt"
+    )]
+    Map(MapFlags),
+    /// Disconnect the block device of a volume. Refused while anybody uses it
+    #[command(after_help = "Examples:\n  spline nbd unmap disk0\n  spline nbd unmap /dev/nbd3")]
+    Unmap {
+        /// The volume or its device, as `nbd ls` shows them
+        target: String,
+        /// Disconnect it although it is in use; its users get errors, and lose what they have not written yet
+        #[arg(long)]
+        force: bool,
+        /// Directory of the status files
+        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        runtime_dir: PathBuf,
+    },
+    /// Map all volumes that a file names, as at boot. Each line has a volume, its device or -, and the options read-only and shared
+    #[command(after_help = "Example:\n  echo 'disk0 /dev/nbd0' >> /etc/spline/nbdtab\n  spline nbd map-all")]
+    MapAll(map::MapAllFlags),
+    /// Disconnect the block devices of all volumes. Those that are in use stay
+    #[command(after_help = "Example:\n  spline nbd unmap-all")]
+    UnmapAll {
+        /// Wait until nobody uses the devices. One that has answered no request for this long is disconnected by force: its users get
+        /// errors, and lose what they have not written yet
+        #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
+        until_stuck: Option<u32>,
+        /// Directory of the status files
+        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        runtime_dir: PathBuf,
+    },
+    /// List the exports and mapped volumes of this host
+    #[command(after_help = "Example:\n  spline nbd ls")]
+    Ls {
+        /// Directory of the status files
+        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        runtime_dir: PathBuf,
+    },
+    /// Print the element that libvirt's domain XML needs for an export
+    #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
+    Xml(crate::commands::libvirt::print::Wanted),
+    /// Manage the clients that may use this host's exports over TLS
+    #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]
+    Client(crate::commands::nbd::tls::ClientCommand),
+    /// Make the certificate by which clients know a server of NBD over TLS. Connected clients notice nothing
+    #[command(
+        after_help = "Examples:\n  spline nbd certify host1.example.org 10.0.0.1\n  spline nbd certify host2 10.0.0.2 --out host2.pem"
+    )]
+    Certify(crate::commands::nbd::tls::Certify),
+}
+
+/// What to export to NBD clients, and where.
+#[derive(Args, Debug)]
+pub struct NbdExportFlags {
+    /// What every export has.
+    #[command(flatten)]
+    pub export: Export,
+    /// Wait for the volume.
+    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
+    pub migrate: bool,
+    /// Listen on this unix socket (default: one in the runtime directory)
+    #[arg(long, value_name = "PATH", conflicts_with = "tcp", value_parser = path::parser())]
+    pub socket: Option<PathBuf>,
+    /// Listen on this TCP address; only on loopback, unless --allow-insecure is given
+    #[arg(long, value_name = "ADDR")]
+    pub tcp: Option<SocketAddr>,
+    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for TLS see docs/nbd-tls.md
+    #[arg(long)]
+    pub allow_insecure: bool,
+}
+
+/// What to map, and to which device.
+#[derive(Args, Debug)]
+pub struct MapFlags {
+    /// What every export has.
+    #[command(flatten)]
+    pub export: Export,
+    /// The device (default: any that is free)
+    pub device: Option<Device>,
 }

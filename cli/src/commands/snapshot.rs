@@ -5,11 +5,12 @@
 use crate::flags::value;
 use crate::mds::snapshots::{Cut, Deleted, Snapshot};
 use crate::mds::{MdsClient, Volume};
-use crate::ui::output::{Output, WrongUsage, ago, table, unix_ms};
+use crate::names::{sibling, volume_of};
+use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::ui::{confirm, exit};
 use anyhow::{Context, ensure};
-use spline_types::{ByteSize, SnapshotName, VolumeName};
+use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
 
 /// Time between two looks at a rollback, which takes a heartbeat or two.
@@ -138,25 +139,6 @@ pub async fn run(command: SnapshotCommand, mds: &[String], output: Output) -> an
             crate::commands::schedule::run(&client, wanted, None, output).await
         }
         SnapshotCommand::Rollback(wanted) => roll_back(&client, wanted, output).await,
-    }
-}
-
-/// The volume that a name means, or whose snapshot it means.
-pub fn volume_of(name: &VolumeName) -> VolumeName {
-    name.snapshot().map_or_else(|| name.clone(), |(volume, _)| volume)
-}
-
-/// Reads `SNAPSHOT` or `VOLUME@SNAPSHOT`, which must belong to the same volume as `name`.
-///
-/// # Errors
-/// What is wrong with the text.
-pub fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, WrongUsage> {
-    let volume = volume_of(name);
-    match text.split_once('@').unwrap_or(("", text)) {
-        (of, snapshot) if of.is_empty() || of == volume.as_str() => snapshot.parse().map_err(WrongUsage),
-        (_, snapshot) => Err(WrongUsage(format!(
-            "both must belong to one volume, write {volume}@{snapshot}: value={text}"
-        ))),
     }
 }
 

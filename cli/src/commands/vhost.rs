@@ -6,14 +6,16 @@
 pub mod attach;
 pub mod qemu;
 
-use crate::args;
 use crate::exports;
 use crate::exports::nebd::status::{self, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
+use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
 use crate::ui::output::Output;
 use crate::ui::shell::quoted;
 use attach::Disk;
+use clap::{Args, Subcommand};
 use serde::Serialize;
+use spline_process::config::path;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -38,9 +40,9 @@ struct Exported {
 ///
 /// # Errors
 /// Why the export does not serve, or the status files can not be read.
-pub fn run(command: args::Vhost, output: Output) -> anyhow::Result<()> {
+pub fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     match command {
-        args::Vhost::Export(wanted) => {
+        VhostCommand::Export(wanted) => {
             let version = qemu::installed();
             let exported = export(wanted, version)?;
             if !output.json {
@@ -49,16 +51,16 @@ pub fn run(command: args::Vhost, output: Output) -> anyhow::Result<()> {
             }
             output.print(&exported, |exported| format!("{}\n", exported.socket.display()))
         }
-        args::Vhost::Rm { volume, runtime_dir } => {
+        VhostCommand::Rm { volume, runtime_dir } => {
             output.print(&exports::remove(Kind::Vhost, &volume, &runtime_dir)?, exports::Removed::line)
         }
-        args::Vhost::Ls { runtime_dir } => output
+        VhostCommand::Ls { runtime_dir } => output
             .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| exports::list(found, &runtime_dir)),
-        args::Vhost::Xml(wanted) => crate::commands::libvirt::print::vhost(&wanted, output),
+        VhostCommand::Xml(wanted) => crate::commands::libvirt::print::vhost(&wanted, output),
     }
 }
 
-fn export(wanted: args::VhostExport, version: Option<qemu::Version>) -> anyhow::Result<Exported> {
+fn export(wanted: VhostExportFlags, version: Option<qemu::Version>) -> anyhow::Result<Exported> {
     let known = exports::known(Kind::Vhost, &wanted.export)?;
     let socket = match wanted.socket {
         Some(path) => std::path::absolute(path)?,
@@ -98,6 +100,59 @@ fn hint(exported: &Exported, version: Option<qemu::Version>) -> String {
         None => "(no QEMU found here; from version 9.2 on, write reconnect-ms=1000 instead of reconnect=1)\n",
     };
     format!("qemu-system-{} … -m SIZE {memory} \\\n  {disk}\n{unknown}", std::env::consts::ARCH)
+}
+
+/// Commands on vhost-user-blk exports.
+#[derive(Subcommand, Debug)]
+pub enum VhostCommand {
+    /// Start a nebd process that serves a volume to a virtual machine, wait until it is ready, and print the path of its socket. The
+    /// arguments for QEMU are printed on standard error
+    #[command(
+        after_help = "Examples:\n  spline vhost export disk0\n  spline vhost export disk0 --socket /tmp/disk0.vhost --queues 8 --serial root"
+    )]
+    Export(VhostExportFlags),
+    /// Stop the nebd process that serves a volume. Its guest's disk stops answering; the volume is not deleted
+    #[command(after_help = "Example:\n  spline vhost rm disk0")]
+    Rm {
+        /// The volume, as `vhost ls` shows it
+        volume: String,
+        /// Directory of the status files
+        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        runtime_dir: PathBuf,
+    },
+    /// List the exports of this host
+    #[command(after_help = "Example:\n  spline vhost ls")]
+    Ls {
+        /// Directory of the status files
+        #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+        runtime_dir: PathBuf,
+    },
+    /// Print the elements that libvirt's domain XML needs for an export
+    #[command(after_help = "Example:\n  spline vhost xml disk0 --target vdb")]
+    Xml(crate::commands::libvirt::print::Wanted),
+}
+
+/// What to export to a virtual machine, and how.
+#[derive(Args, Debug)]
+pub struct VhostExportFlags {
+    /// What every export has.
+    #[command(flatten)]
+    pub export: Export,
+    /// Wait for the volume.
+    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
+    pub migrate: bool,
+    /// Listen on this unix socket (default: one in the runtime directory)
+    #[arg(long, value_name = "PATH", value_parser = path::parser())]
+    pub socket: Option<PathBuf>,
+    /// Number of queues that the guest may use; one for each of its processors is best
+    #[arg(long, default_value_t = 4, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
+    pub queues: u16,
+    /// Number of threads that serve the queues (default: one for each processor, at most 4)
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
+    pub threads: Option<u16>,
+    /// Serial number that the guest sees, at most 20 characters (default: the volume's name)
+    #[arg(long, value_name = "TEXT")]
+    pub serial: Option<String>,
 }
 
 #[cfg(test)]

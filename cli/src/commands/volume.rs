@@ -4,13 +4,18 @@
 
 mod list;
 
-use crate::args;
+use crate::flags;
+use crate::flags::BlockSizeArg;
+use crate::flags::size::NewSize;
 use crate::flags::value::ItsSnapshots;
 use crate::mds::snapshots::Rollback;
 use crate::mds::{self as metadata, MdsClient, Volume};
+use crate::names::warn_of_pool;
 use crate::ui::confirm;
 use crate::ui::output::{Output, WrongUsage, ago, pairs, unix_ms};
 use anyhow::Context;
+use clap::Subcommand;
+use spline_types::OnUnavailable;
 use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};
 
 const NO_SIZE: &str = "name a size, such as 10G";
@@ -19,8 +24,8 @@ const NO_SIZE: &str = "name a size, such as 10G";
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyhow::Result<()> {
-    if let args::Volume::Rm { name, yes: false, .. } = &command
+pub async fn run(command: VolumeCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+    if let VolumeCommand::Rm { name, yes: false, .. } = &command
         && !confirm::can_ask()
     {
         let why = format!(
@@ -32,10 +37,10 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
     let client = MdsClient::connect_at_home(mds, output).await?;
     let changed = |volume: &Volume| format!("{}  {}\n", volume.name, ByteSize(volume.size_bytes));
     match command {
-        args::Volume::Create { name, size, size_flag, block_size, on_unavailable, limits: _ } => {
+        VolumeCommand::Create { name, size, size_flag, block_size, on_unavailable, limits: _ } => {
             let block_size = match block_size {
-                args::BlockSizeArg::B512 => 512,
-                args::BlockSizeArg::B4096 => 4096,
+                flags::BlockSizeArg::B512 => 512,
+                flags::BlockSizeArg::B4096 => 4096,
             };
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
             let size = size.or(size_flag).context(NO_SIZE)?;
@@ -43,47 +48,36 @@ pub async fn run(command: args::Volume, mds: &[String], output: Output) -> anyho
             warn_of_pool(&client, &name, output).await;
             output.print(&volume, changed)
         }
-        args::Volume::Transfer(command) => crate::transfer::run(command, client, output).await,
-        args::Volume::Ls => list::run(&client, output).await,
-        args::Volume::Info { name } => {
+        VolumeCommand::Transfer(command) => crate::transfer::run(command, client, output).await,
+        VolumeCommand::Ls => list::run(&client, output).await,
+        VolumeCommand::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))
         }
-        args::Volume::Resize { name, size, size_flag } => {
+        VolumeCommand::Resize { name, size, size_flag } => {
             let now = async { Ok(client.get(&name).await?.size_bytes) };
             let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
             let volume = client.resize(&name, size).await?;
             metadata::until_followed(&volume).await;
             output.print(&volume, changed)
         }
-        args::Volume::Set { name, limits: _ } => {
+        VolumeCommand::Set { name, limits: _ } => {
             let volume = client.set_limits(&name, &changes).await?;
             metadata::until_followed(&volume).await;
             output.print(&volume, |volume| format!("{}  limits: {}\n", volume.name, volume.limits))
         }
-        args::Volume::Rename { name, new_name, force } => {
+        VolumeCommand::Rename { name, new_name, force } => {
             output.print(&client.rename(&name, &new_name, force).await?, changed)
         }
-        args::Volume::Rm { name, yes, force, snapshots } => {
+        VolumeCommand::Rm { name, yes, force, snapshots } => {
             remove(&client, &name, yes, force, snapshots, output).await
         }
     }
 }
 
-/// Says that there are no pools, if a new volume is the first whose name begins like that of one.
-pub(crate) async fn warn_of_pool(client: &MdsClient, name: &VolumeName, output: Output) {
-    let Some((pool, _)) = name.as_str().split_once('/') else { return };
-    // The volume is there, so a failure to list others only repeats the warning.
-    let (next, _) = client.page(pool.to_owned()).await.unwrap_or_default();
-    if next.iter().filter(|volume| volume.name.starts_with(&format!("{pool}/"))).count() < 2 {
-        output
-            .warn(&format!("there are no pools, {pool}/ is only a part of the volume's name: volume={name}"));
-    }
-}
-
 /// The limits that a command sets.
-fn changes_of(command: &args::Volume) -> Result<LimitChanges, WrongUsage> {
+fn changes_of(command: &VolumeCommand) -> Result<LimitChanges, WrongUsage> {
     let changes: &[LimitChange] = match command {
-        args::Volume::Create { limits, .. } | args::Volume::Set { limits, .. } => limits,
+        VolumeCommand::Create { limits, .. } | VolumeCommand::Set { limits, .. } => limits,
         _ => &[],
     };
     changes.to_vec().try_into().map_err(WrongUsage)
@@ -143,6 +137,111 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         }
     }
     pairs(&rows)
+}
+
+/// Commands on volumes.
+#[derive(Subcommand, Debug)]
+pub enum VolumeCommand {
+    /// Create a volume; it uses disk space only for data that is written
+    #[command(
+        after_help = "Example:\n  spline volume create disk0 10G --block-size 4096 --on-unavailable fail-after:60"
+    )]
+    Create {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::new_volume)]
+        name: VolumeName,
+        /// The volume's size, such as 10G or 512MiB (both are powers of two)
+        #[arg(required_unless_present = "size_flag")]
+        size: Option<ByteSize>,
+        /// The same as SIZE
+        #[arg(long = "size", short = 's', value_name = "SIZE", conflicts_with = "size")]
+        size_flag: Option<ByteSize>,
+        /// Smallest block that guests can address. Disk images are usually made for 512. Guests are always told that 4096 is the best
+        /// size
+        #[arg(long, value_enum, default_value = "512")]
+        block_size: BlockSizeArg,
+        /// What happens to requests while the cluster can not serve them: wait, or fail-after:DURATION, such as fail-after:1min
+        #[arg(long, default_value = "wait", value_name = "POLICY")]
+        on_unavailable: OnUnavailable,
+        /// Limit what the volume's clients may do together, as in `volume set`; several times for several limits
+        #[arg(long = "limit", value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
+        limits: Vec<LimitChange>,
+    },
+    /// List all volumes
+    #[command(after_help = "Example:\n  spline volume ls --json")]
+    Ls,
+    /// Show one volume
+    #[command(after_help = "Example:\n  spline volume info disk0")]
+    Info {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+    },
+    /// Enlarge a volume; guests see the new size at once or when they reconnect
+    #[command(after_help = "Examples:\n  spline volume resize disk0 20G\n  spline volume resize disk0 +10G")]
+    Resize {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+        /// The volume's new size, which must not be smaller than the old one; or + and what to add
+        #[arg(required_unless_present = "size_flag", allow_hyphen_values = true)]
+        size: Option<NewSize>,
+        /// The same as SIZE
+        #[arg(
+            long = "size",
+            short = 's',
+            value_name = "SIZE",
+            conflicts_with = "size",
+            allow_hyphen_values = true
+        )]
+        size_flag: Option<NewSize>,
+    },
+    /// Limit what a volume's clients may do together. Takes effect within two seconds, also for guests that run. Limits that are not
+    /// named stay as they are
+    #[command(
+        after_help = "Limits:\n  iops=COUNT       requests per second\n  bandwidth=SIZE   data per second\n  burst=DURATION   a volume that was idle may catch up on this much time (default: 100ms)\n\nExamples:\n  spline volume set disk0 iops=500 bandwidth=100M burst=10s\n  spline volume set disk0 iops=none                            remove a limit"
+    )]
+    Set {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::limited)]
+        name: VolumeName,
+        /// What to limit, such as iops=500 or bandwidth=100M
+        #[arg(required = true, value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
+        limits: Vec<LimitChange>,
+    },
+    /// Rename a volume; it must not be exported
+    #[command(after_help = "Example:\n  spline volume rename disk0 web-1")]
+    Rename {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+        /// The volume's new name
+        #[arg(value_parser = crate::flags::value::new_volume)]
+        new_name: VolumeName,
+        /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
+        #[arg(long)]
+        force: bool,
+    },
+    /// Delete a volume and all its data. Asks for confirmation first. In a script, where nobody can answer, it needs --yes; without it,
+    /// nothing is deleted and the exit status is 2
+    #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
+    Rm {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+        /// Do it even if the gateway that has the volume open does not respond; only if that host is gone for good
+        #[arg(long)]
+        force: bool,
+        /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its clones go on working in any case
+        #[arg(long, value_enum)]
+        snapshots: Option<crate::flags::value::ItsSnapshots>,
+    },
+    /// Commands that copy content.
+    #[command(flatten)]
+    Transfer(crate::transfer::TransferCommand),
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 //! Called by `spline export take-over` and by libvirt's hook. Must not know where the guest runs: the caller does.
 
 use super::unit::Unit;
-use crate::args::GatewayAddress;
 use crate::exports::nebd::status::Kind;
+use crate::flags::GatewayAddress;
 use crate::gateway_admin::{Admin, TakenOver, TryAgain};
 use crate::ui::output::Output;
 use std::path::Path;

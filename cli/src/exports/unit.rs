@@ -3,11 +3,11 @@
 //! Called by `managed`. Invariant: a service that may run has its config. Must not know when an export may be replaced.
 
 use super::{SERVE_LIMIT, managed};
-use crate::args;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
 use crate::exports::nebd::{LOOK_EVERY, Listen, NebdSpec, files};
 use crate::exports::systemd;
+use crate::flags;
 use anyhow::{Context, bail, ensure};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -21,7 +21,7 @@ const MIGRATE: &str = "migrate = true\n";
 
 /// Whether the services may write to this runtime directory.
 pub(super) fn is_for(runtime_dir: &Path) -> bool {
-    runtime_dir == Path::new(args::RUNTIME_DIR)
+    runtime_dir == Path::new(flags::RUNTIME_DIR)
 }
 
 /// The service of one export.

@@ -2,7 +2,7 @@
 //!
 //! Called by clap. Pure, except that `~` is expanded to the home directory. Error messages say what to type instead.
 
-use crate::exports::nebd::files::VOLUME_BYTES_MAX;
+use crate::ui::output::unix_ms;
 use spline_process::config::{duration, path};
 use spline_types::VolumeName;
 use std::time::Duration;
@@ -114,6 +114,24 @@ pub fn new_volume(text: &str) -> Result<VolumeName, String> {
         ));
     }
     Ok(name)
+}
+
+/// Longest name of a file, bytes.
+pub(crate) const NAME_BYTES_MAX: usize = 255;
+
+/// Longest name of a volume that can be exported, bytes. nebd uses it in the names of its own files too.
+pub const VOLUME_BYTES_MAX: usize = NAME_BYTES_MAX - ".vhost.json.new".len();
+
+/// Milliseconds since 1970.
+pub(crate) fn time(text: &str) -> Result<u64, String> {
+    let dated = |rest| format!("{}{rest}", text.trim_end_matches('Z')).parse::<chrono::NaiveDateTime>().ok();
+    // A plus means the future, and a long number is a date or a Unix time.
+    let is_ago = !text.starts_with('+') && (text.len() < 8 || text.contains(char::is_alphabetic));
+    match (["", ":00", "T00:00:00"].into_iter().find_map(dated), seconds(text)) {
+        (Some(time), _) => Ok(time.and_utc().timestamp_millis().try_into().unwrap_or(0)),
+        (None, Ok(seconds)) if is_ago => Ok(unix_ms().saturating_sub(u64::from(seconds) * 1000)),
+        (None, _) => Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into()),
+    }
 }
 
 #[cfg(test)]

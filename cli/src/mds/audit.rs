@@ -1,7 +1,6 @@
 //! Reads the audit log.
 
 use super::MdsClient;
-use crate::commands::audit::Filter;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::audit_client::AuditClient;
@@ -64,4 +63,35 @@ fn entry(pb: pb::AuditEntry) -> Entry {
         outcome: pb.outcome,
         error: known(pb.error),
     }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Filter {
+    /// Only what was done to this volume, snapshot, host, store or the like
+    #[arg(value_name = "NAME")]
+    pub(crate) about: Option<String>,
+    /// Only this action, such as volume.delete, or this kind, such as volume
+    #[arg(long)]
+    pub(crate) action: Option<String>,
+    /// Only calls of this user
+    #[arg(long)]
+    pub(crate) user: Option<String>,
+    /// Only calls from this host: its name or its IP address
+    #[arg(long)]
+    pub(crate) host: Option<String>,
+    /// Only calls that have failed, or whose outcome is unknown
+    #[arg(long)]
+    pub(crate) failed: bool,
+    /// Only from this time on: how long ago, such as 2h, or a time in UTC, such as 2026-03-01 or 2026-03-01T14:00
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
+    pub(crate) since: Option<u64>,
+    /// Only before this time
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::value::time)]
+    pub(crate) until: Option<u64>,
+    /// Only entries with a lower number: the page before
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) before: Option<u64>,
+    /// Only entries with a higher number: what is new since then
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) after: Option<u64>,
 }

@@ -10,7 +10,7 @@ mod target;
 use super::piece::Piece;
 use super::source::Source;
 use super::{Cluster, Format, Load, snapshot_of, unique};
-use crate::args::BlockSizeArg;
+use crate::flags::BlockSizeArg;
 use crate::flags::value::ItsSnapshots;
 use crate::mds::Volume;
 use crate::mds::snapshots::Snapshot;
@@ -89,7 +89,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: Load, output: Output) -> anyh
         ));
     }
     if !exists {
-        crate::commands::volume::warn_of_pool(&cluster.mds, name, output).await;
+        crate::names::warn_of_pool(&cluster.mds, name, output).await;
     }
     let snapshot = to.as_ref().map(ToString::to_string);
     output.print(&Loaded { volume, snapshot, format, written_bytes, existed }, |_| line)

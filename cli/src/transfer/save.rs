@@ -7,7 +7,7 @@ use super::image::Image;
 use super::piece::length;
 use super::sink::{Kind, Sink};
 use super::{Cluster, Format, STANDARD, Save, remedy, snapshot_of};
-use crate::commands::snapshot::{sibling, volume_of};
+use crate::names::{sibling, volume_of};
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Interrupt, Progress, Unit};
 use anyhow::{Context, bail, ensure};

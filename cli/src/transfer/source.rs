@@ -6,7 +6,7 @@ use super::container::{Container, HEAD_BYTES, TAIL_BYTES};
 use super::diff::{self, Parser};
 use super::piece::{PIECE_BYTES, Piece, ZEROS};
 use super::{Format, Load, STANDARD, remedy};
-use crate::args::BlockSizeArg;
+use crate::flags::BlockSizeArg;
 use crate::ui::exit::Refused;
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Progress, Unit};

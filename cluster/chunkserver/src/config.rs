@@ -6,7 +6,6 @@
 
 pub mod memory;
 
-use crate::store::slot_io::CACHE_BYTES_MIN;
 use anyhow::{Error, ensure};
 use memory::Memory;
 use serde::{Deserialize, Serialize};
@@ -272,6 +271,9 @@ fn address(key: &str, text: &str) -> anyhow::Result<SocketAddr> {
 fn size(key: &str, text: &str) -> anyhow::Result<u64> {
     text.parse::<ByteSize>().map(|size| size.0).map_err(|error| anyhow::anyhow!("{key}: {error}"))
 }
+
+/// The least memory for the caches. With less, what one change needs could evict what another has just fetched.
+pub const CACHE_BYTES_MIN: u64 = 32 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -3,11 +3,9 @@
 //! Knows: chunks, copysets, the fence, the wire protocol, the raft adapter's traits, the metadata server's
 //! heartbeat. Must never know: guests, exports, volumes' names, openraft, how the metadata server decides.
 //!
-//! Modules in the order in which a request passes them: [`service`] (the wire listener) → [`service::rights`] → [`replica::registry`] →
-//! [`replica::copyset`] (early refusal, proposals, leased reads, [`replica::repair`], [`replica::leader_transfer`]) →
-//! [`state_machine::command`] (the logged form) → `spline_raft` → [`state_machine`] → [`state_machine::fence`] → [`store`]. Not on that
-//! route: [`control::heartbeat`], [`service::relay`], [`data_dir`], [`compat`], [`replica::scrub`], [`control::recovery`],
-//! [`control::activity`], [`control::watchdog`], [`config`], [`metrics`].
+//! A request passes [`service`] (the listener, rights) → [`replica`] (early refusal, proposals, leased reads, repair) → `spline_raft` →
+//! [`state_machine`] (the fence, checkpoints) → [`store`]. Not on that route: [`control`] (heartbeats and orders), [`data_dir`], and
+//! [`compat`], which converts old directories.
 //!
 //! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts the server.
 
@@ -16,6 +14,7 @@ pub mod compat;
 pub mod config;
 pub mod control;
 pub mod data_dir;
+pub mod denial;
 pub mod metrics;
 pub mod replica;
 pub mod service;
@@ -32,9 +31,10 @@ use data_dir::DataDir;
 use futures_util::future::BoxFuture;
 use metrics::Metrics;
 use prometheus_client::registry::Registry;
-use replica::copyset::{ServerState, host_of};
+use replica::copyset::host_of;
 use replica::registry::{Copysets, are_there};
 use replica::scrub::Scrub;
+use replica::server_state::ServerState;
 use service::Service;
 use service::rejected_peers::Strangers;
 use spline_disk::{DiskQueue, Engine, IoThread, Probe};

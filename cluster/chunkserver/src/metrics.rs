@@ -2,7 +2,7 @@
 //!
 //! Updated by every module that has something to count. Must not know: where metrics are served.
 
-use crate::service::rights::Denial;
+use crate::denial::Denial;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -5,3 +5,4 @@ pub mod leader_transfer;
 pub mod registry;
 pub mod repair;
 pub mod scrub;
+pub mod server_state;

@@ -8,13 +8,14 @@ pub mod rejected_peers;
 pub mod relay;
 pub mod rights;
 
+use crate::denial::Denial;
 use crate::metrics::Metrics;
 use crate::replica::copyset::Outcome;
 use crate::replica::registry::Copysets;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rejected_peers::Strangers;
-use rights::{Denial, ROLES, Rights};
+use rights::{ROLES, Rights};
 use spline_process::shortage::Shortage;
 use spline_trust::{Peer, Rate, Stream, Trust};
 use spline_types::{ChunkOp, CopysetId, Fault, Invalid, Unavailable};

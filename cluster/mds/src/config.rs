@@ -5,10 +5,8 @@
 
 mod settings;
 
-pub use settings::Settings;
 pub(crate) use settings::may_be_stored;
 
-use crate::scheduler::topology::demotions::QUIET_MAX;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration};
 use spline_raft::Thresholds;
@@ -196,6 +194,9 @@ impl Config {
         self.initial_chunkservers.max(self.replicas) as usize
     }
 }
+
+/// The longest quiet time. After as long without a demotion, the next one is no relapse.
+pub(crate) const QUIET_MAX: Duration = Duration::from_hours(1);
 
 #[cfg(test)]
 mod tests {

@@ -3,19 +3,15 @@
 //! Knows: volumes and their segments, sessions and leases of gateways, chunkservers, copysets, placement, operators.
 //! Must never know: the data plane, chunk contents, how raft or a chunkserver works, what guests do with a volume.
 //!
-//! Modules in the order in which a request meets them: [`service`] → [`ops::volume`], [`ops::session`], [`ops::chunkservers`] (these use
-//! [`ops::context`], [`ops::session::lease`], [`scheduler::topology`], [`state::placement`] and [`scheduler`]) → [`storage::log`] →
-//! [`state::command`] → [`storage::machine`] → [`state`] → [`storage::tables`]. All of them may return a [`state::refusal`].
-//! [`ops::health`] is the state of the cluster as operators see it. [`metrics`] and [`config`] belong to the process. A request is served
-//! within a [`ops::leadership`] of the leader. [`node::members`] is this server among the other metadata servers. [`ops::snapshot`] has the
-//! operations on snapshots and clones, [`ops::tasks`] those on tasks, backups and schedules; a schedule has a [`state::schedule_rule`].
-//! [`node::restore`] and [`ops::recovery`] bring lost metadata back. [`ops::audit`] records who has done what. [`ops::hosts`] has
-//! certificates, tokens and the policy.
+//! A request passes [`service`] (gRPC) → [`ops`] (what the leader does, with the [`scheduler`]) → [`storage`] (the log and the tables) →
+//! [`state`] (the rows, and the commands that change them). [`node`] is this server among the other metadata servers.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated state), `replicas_identical` (`apply` is
 //! deterministic), `bounded` (every list that a request can extend has a limit).
 
 pub mod activity;
+pub mod clock;
+pub mod condition;
 pub mod config;
 pub mod metrics;
 pub mod node;
@@ -26,7 +22,9 @@ pub mod state;
 pub mod storage;
 
 pub use config::Config;
+pub use node::Retired;
 
+use crate::ops::TICK;
 use anyhow::{Context as _, bail};
 use futures_util::future::BoxFuture;
 use metrics::Metrics;
@@ -47,18 +45,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// File name of the tables.
-const TABLES: &str = "meta.redb";
-
-/// Interval at which the schedulers run.
-const TICK: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for requests in progress.
 const DRAIN_LIMIT: Duration = Duration::from_secs(2);
-
-/// The data directory must never serve again. Contains why, and the remedy.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Retired(String);
 
 /// A running metadata server.
 pub struct Mds {
@@ -104,7 +92,7 @@ impl Mds {
         ));
         let hosts = Arc::new(ops::hosts::Hosts::new(
             Arc::clone(&terms),
-            Arc::clone(&members),
+            members.clone(),
             spline_trust::current(),
             advertised,
         ));

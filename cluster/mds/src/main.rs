@@ -2,8 +2,9 @@
 
 use clap::{Parser, Subcommand};
 use prometheus_client::registry::Registry;
+use spline_mds::node::Retired;
 use spline_mds::node::restore::{Source, restore_with_key};
-use spline_mds::{Config, Mds, Retired};
+use spline_mds::{Config, Mds};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
 use spline_process::flags::exit_code;
@@ -103,7 +104,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     spline_trust::install(spline_mds::ops::hosts::own_certificate::trust_for(&config)?);
     if let Some(Deed::Restore { copy, key, .. }) = &flags.deed {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let source = copy.as_deref().map_or(Source::Chunkservers, Source::Path);
+        let source = copy
+            .as_deref()
+            .map_or(Source::Chunkservers(spline_mds::service::catalogues::serve), Source::Path);
         runtime.block_on(restore_with_key(source, key.as_deref(), &config))?;
         println!("restored to {}; start the server now", config.data_dir.display());
         return Ok(());

@@ -8,9 +8,8 @@ pub mod hosts;
 pub mod snapshots;
 pub mod tasks;
 
-use crate::ops::health::{Condition, Warning, Writes};
+use crate::condition::{Condition, Warning, Writes};
 use crate::state::command::Outcome;
-use crate::storage::voters::{Seat, Seats};
 use heartbeats::Counts;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -101,6 +100,17 @@ pub struct Metrics {
     level: Gauge,
     leader: Gauge,
     members: Family<State, Gauge>,
+}
+
+/// The metadata servers, as their leader sees them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemberCounts {
+    /// Those that vote.
+    pub voters: usize,
+    /// Those of them that answer and have caught up.
+    pub answering: usize,
+    /// Those that do not vote.
+    pub learners: usize,
 }
 
 /// Values of all gauges.
@@ -194,16 +204,13 @@ impl Metrics {
     }
 
     /// Sets the gauges of the metadata servers; `None` if this one does not lead.
-    pub fn members(&self, seats: Option<&Seats>) {
-        self.leader.set(seats.is_some().into());
-        let set = |state, is_so: fn(&Seat) -> bool| {
-            self.members
-                .get_or_create(&State { state })
-                .set(seats.map_or(0, |seats| seats.those(is_so).len() as i64));
-        };
-        set("voters", |seat| seat.votes);
-        set("answering", |seat| seat.votes && seat.is_ready());
-        set("learners", |seat| !seat.votes);
+    pub fn members(&self, counts: Option<MemberCounts>) {
+        self.leader.set(counts.is_some().into());
+
+        let MemberCounts { voters, answering, learners } = counts.unwrap_or_default();
+        for (state, count) in [("voters", voters), ("answering", answering), ("learners", learners)] {
+            self.members.get_or_create(&State { state }).set(count as i64);
+        }
     }
 
     /// Takes back what the gauges say of the cluster, because only the leader knows it.

@@ -4,3 +4,8 @@ pub(crate) mod data_dir;
 pub mod members;
 pub mod peers;
 pub mod restore;
+
+/// The data directory must never serve again. Contains why, and the remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Retired(pub(crate) String);

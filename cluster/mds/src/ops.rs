@@ -11,3 +11,8 @@ pub mod session;
 pub mod snapshot;
 pub mod tasks;
 pub mod volume;
+
+use std::time::Duration;
+
+/// Interval at which the schedulers run.
+pub(crate) const TICK: Duration = Duration::from_millis(500);

@@ -7,7 +7,7 @@
 mod activity;
 mod audit;
 mod backups;
-pub(crate) mod catalogues;
+pub mod catalogues;
 mod cluster;
 mod disks;
 mod eras;

@@ -7,11 +7,12 @@ mod intake;
 mod outbox;
 
 use super::{
-    Breach, Ending, Links, Parted, Signal, WindsUp, data_of, fitting, next_signal, predecessors_ended,
-    refuse_orders, wind_up,
+    Breach, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal, predecessors_ended, refuse_orders,
+    wind_up,
 };
 use crate::engine::EngineAnswer;
 use crate::metrics::Metrics;
+use crate::session::Parted;
 use crate::session::admission::Permit;
 use crate::session::throttle::Held;
 use crate::session::{Membership, Session};

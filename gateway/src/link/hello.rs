@@ -4,6 +4,7 @@
 
 use super::{Ending, Links, predecessors_ended, unexpected_end};
 use crate::engine::{OpenError, Turn, Wanted};
+use crate::session::frozen_link::Facts;
 use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
 use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTES};
@@ -11,8 +12,7 @@ use spline_link::ring::shared::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
-    Hello, InstanceId, LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome,
-    passing,
+    Hello, LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown, VolumeTraits, Welcome, passing,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
@@ -37,15 +37,6 @@ pub(super) enum Carrier {
     Socket,
     /// Not at all: nebd has borrowed the volume's file.
     Lent,
-}
-
-/// What the link needs to know of the hello later.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Facts {
-    pub(crate) version: LinkVersion,
-    pub(crate) instance: InstanceId,
-    /// nebd will not modify the volume.
-    pub(crate) read_only: bool,
 }
 
 /// An accepted hello.

@@ -4,9 +4,10 @@
 //! farewell, nebd still uses the file. If nebd was killed, the kernel may still carry out its last operations. The session's
 //! [loans](crate::session::Loans) keep track of both.
 
-use super::hello::Facts;
-use super::{Breach, Ending, FAREWELL_LIMIT, Links, Parted, Signal, next_signal, refuse_orders};
+use super::{Breach, Ending, FAREWELL_LIMIT, Links, Signal, next_signal, refuse_orders};
 use crate::session::Membership;
+use crate::session::Parted;
+use crate::session::frozen_link::Facts;
 use spline_link::{Counts, HEADER_BYTES, Header, Message};
 use std::io;
 use std::os::fd::OwnedFd;

@@ -13,20 +13,20 @@ mod handover;
 mod requests;
 
 use super::control::{Control, Said};
-use super::hello::Facts;
 use super::{
-    Breach, Ending, Links, Parted, Signal, WindsUp, next_signal, predecessors_ended, refuse_orders, wind_up,
+    Breach, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended, refuse_orders, wind_up,
 };
 use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Bell;
 use crate::link::regions::{Regions, SharedData};
 use crate::metrics::Metrics;
+use crate::session::Parted;
 use crate::session::admission::Permit;
+use crate::session::frozen_link::Facts;
 use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-pub(crate) use handover::{Freeze, Frozen, FrozenRegion};
 use requests::{Connection, NotDone, Ongoing, Requests};
 use spline_link::Message;
 use spline_link::ring::{GatewayRing, Piece};

@@ -8,12 +8,12 @@
 mod hold;
 mod takeover;
 
+use crate::clock::monotonic_ns;
 use crate::engine::{Engine, OpenError, Opener, Turn, Wanted, path_of, replaced};
-use crate::link::Parted;
 use crate::metrics::Metrics;
+use crate::session::Parted;
 use crate::session::admission::Admission;
 use crate::session::{Access, Caller, Loans, Membership, Session};
-use crate::upgrade::monotonic_ns;
 pub(crate) use hold::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
 use std::collections::HashMap;

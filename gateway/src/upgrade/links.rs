@@ -3,10 +3,10 @@
 //! Called by both sides of an upgrade. Must not know how a link is served.
 
 use super::channel::{Channel, ChannelError};
-use super::monotonic_ns;
 use super::protocol::{LinkState, Message, PACKET_REGIONS_MAX, RegionState};
+use crate::clock::monotonic_ns;
 use crate::link::Facts;
-use crate::link::ring::{Frozen, FrozenRegion};
+use crate::session::frozen_link::{Frozen, FrozenRegion};
 use anyhow::{Context, ensure};
 use spline_link::LinkVersion;
 use spline_link::ring::RingFds;

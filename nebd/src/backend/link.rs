@@ -15,7 +15,7 @@ mod tests;
 
 use crate::backend::inflight::Limits;
 use crate::backend::takeover::Takeover;
-use crate::frontend::device::Known;
+use crate::config::Known;
 use crate::sandbox::porter::{self, Answer};
 use crate::sys::poller::Poller;
 use crate::sys::socket;

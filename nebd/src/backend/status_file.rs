@@ -6,6 +6,8 @@
 //! means that its process died. Must not know: the event loop.
 
 use crate::backend::takeover::Takeover;
+use crate::config::Kind;
+use crate::turn::Turn;
 use anyhow::{Context, bail};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -14,18 +16,6 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-
-/// The way in which guests use the volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Kind {
-    /// NBD.
-    Nbd,
-    /// A vhost-user-blk device.
-    Vhost,
-    /// A block device of this host.
-    Device,
-}
 
 /// The state of the volume's clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,18 +27,6 @@ pub enum State {
     Waiting,
     /// The clients get errors, because another gateway has the volume.
     Failing,
-}
-
-/// Whose turn it is to write the volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Turn {
-    /// The export is the destination of a migration, and has not taken the volume over yet.
-    Waiting,
-    /// The export has the volume.
-    Serving,
-    /// Another gateway has taken it.
-    Lost,
 }
 
 impl Turn {

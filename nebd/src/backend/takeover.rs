@@ -6,7 +6,7 @@
 //! know: requests.
 
 use crate::backend::status_file::open_plain;
-use crate::frontend::device::Known;
+use crate::config::Known;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use spline_link::{Accepted, FEATURE_WAITS, Hello, Identity, Mode};

@@ -10,20 +10,11 @@
 pub mod attachment;
 pub mod supervisor;
 
+use crate::config::Known;
 use serde::{Deserialize, Serialize};
 
 /// Bytes of the longest datagram.
 const DATAGRAM_BYTES: usize = 1 << 10;
-
-/// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of no use any more once another host has
-/// written the volume, or another volume has its name. So each nebd tells the keeper, and learns it from the keeper when it starts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Known {
-    /// The session's epoch.
-    pub epoch: u64,
-    /// The volume's identity, in two numbers.
-    pub identity: (u64, u64),
-}
 
 /// What nebd asks of the keeper.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -5,9 +5,10 @@
 //! the gateway has accepted the volume. Must not know: the protocols, the gateway.
 
 use crate::backend::file::uring::Ring;
-use crate::backend::status_file::{Kind, StatusFile};
+use crate::backend::status_file::StatusFile;
 use crate::backend::takeover::Takeover;
 use crate::config::Checked;
+use crate::config::Kind;
 use crate::frontend::device::attachment::Attachment;
 use crate::frontend::listener::Listener;
 use std::net::SocketAddr;

@@ -32,8 +32,8 @@ mod tests;
 
 use crate::config::{Checked, CheckedVhost};
 use crate::frontend::resources::VhostDoors;
+use crate::frontend::{Nebd, Stopper};
 use crate::metrics::Families;
-use crate::{Nebd, Stopper};
 use anyhow::Context;
 use order::{Mailbox, Order};
 use spline_link::FEATURE_RING;

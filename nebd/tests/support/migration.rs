@@ -5,11 +5,12 @@ use crate::client::Client;
 use crate::gateway::Manner;
 use prometheus_client::registry::Registry;
 use spline_link::{Message, Mode, Refusal};
-use spline_nebd::Nebd;
-use spline_nebd::backend::status_file::{Status, Turn};
+use spline_nebd::backend::status_file::Status;
 use spline_nebd::backend::takeover::Takeover;
 use spline_nebd::config::ExportConfig;
+use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::nbd::protocol::*;
+use spline_nebd::turn::Turn;
 use spline_types::{Epoch, Fault};
 
 fn destination(place: &Place, registry: &mut Registry) -> anyhow::Result<Nebd> {

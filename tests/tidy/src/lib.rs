@@ -4,12 +4,13 @@
 //! Called by this crate's tests only. Each check takes data and returns complaints, so its own tests use made-up data. The module
 //! `tests` checks the real tree.
 //!
-//! Modules: [`graph`] reads `cargo metadata`; [`layers`] and [`licences`] check it; [`source`] checks Rust files; [`pages`]
+//! Modules: [`graph`] reads `cargo metadata`; [`layers`] and [`licences`] check it; [`source`] and [`modules`] check Rust files; [`pages`]
 //! checks `*.md`.
 
 pub mod graph;
 pub mod layers;
 pub mod licences;
+pub mod modules;
 pub mod pages;
 pub mod source;
 

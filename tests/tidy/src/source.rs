@@ -31,6 +31,7 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/chunkserver/src/control/heartbeat/transport.rs",
     "cluster/chunkserver/src/control/recovery/transport.rs",
     "cluster/mds/src/node/peers.rs",
+    "cluster/mds/src/ops/hosts/key_holder.rs",
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",
     "cluster/mds/tests/",

@@ -2,7 +2,7 @@
 
 use crate::graph::{Graph, root};
 use crate::pages::Tree;
-use crate::{layers, licences, source};
+use crate::{layers, licences, modules, source};
 
 fn none(complaints: Vec<String>) {
     assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
@@ -25,7 +25,8 @@ fn source_files_keep_the_rules() {
     assert!(files.len() > 50, "found too few files: {}", files.len());
     let judge = |file: &std::path::PathBuf| {
         let text = std::fs::read_to_string(root.join(file)).expect("reads");
-        source::check(&file.to_string_lossy(), &text)
+        let path = file.to_string_lossy();
+        [source::check(&path, &text), modules::check(&path, &text)].concat()
     };
     none(files.iter().flat_map(judge).collect());
 }

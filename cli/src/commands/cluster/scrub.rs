@@ -2,11 +2,13 @@
 //!
 //! Called by [`super::run`]. Must not know how a disk is checked.
 
-use crate::args;
 use crate::mds::{ChunkserverScrub, MdsClient, Scrub};
 use crate::ui::output::{Output, table};
 use anyhow::{bail, ensure};
+use clap::Args;
+use spline_process::config::rate;
 use spline_types::ByteSize;
+use spline_types::VolumeName;
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
 
@@ -19,7 +21,7 @@ const AWAY_LIMIT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Those of the metadata server, or what remains to be done about the data.
-pub async fn run(wanted: &args::Scrub, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub async fn run(wanted: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
     let client = MdsClient::connect_at_home(mds, output).await?;
     if wanted.status {
         return output.print(&client.scrub_status().await?, human);
@@ -148,6 +150,23 @@ fn human(scrub: &Scrub) -> String {
             ]
         }),
     )
+}
+
+/// What to check, and whether to wait for it.
+#[derive(Args, Debug)]
+pub struct ScrubFlags {
+    /// Check only the data of this volume
+    #[arg(conflicts_with = "status", value_parser = crate::flags::value::volume)]
+    pub volume: Option<VolumeName>,
+    /// Most bytes that each chunkserver reads per second, such as 50M (default: no limit)
+    #[arg(long, value_name = "BYTES", conflicts_with = "status", value_parser = rate::parse)]
+    pub rate: Option<ByteSize>,
+    /// Return at once. The check goes on
+    #[arg(long, conflicts_with = "status")]
+    pub no_wait: bool,
+    /// Show how far the last check has come, or what it has found
+    #[arg(long)]
+    pub status: bool,
 }
 
 #[cfg(test)]

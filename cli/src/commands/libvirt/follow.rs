@@ -3,11 +3,11 @@
 //! Runs as a process of its own, because it calls libvirt. Invariant: takes nothing while the source may still continue the guest. A
 //! guest that writes does not depend on this process. Must not know the domain's XML.
 
-use crate::args::GatewayAddress;
 use crate::commands::vhost::qemu::output_of;
 use crate::exports::nebd::detached;
 use crate::exports::nebd::status::{self, Kind};
 use crate::exports::take_over;
+use crate::flags::GatewayAddress;
 use crate::ui::exit::Refused;
 use crate::ui::output::Output;
 use anyhow::Context;

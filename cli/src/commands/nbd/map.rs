@@ -6,18 +6,22 @@
 pub mod nbdtab;
 mod unit;
 
-use crate::args;
 use crate::exports;
 use crate::exports::nebd::Listen;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
+use crate::flags;
+use crate::flags::{GATEWAY_SOCKET, RUNTIME_DIR};
 use crate::ui::output::Output;
 use anyhow::{Context, bail, ensure};
+use clap::Args;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use spline_nbd_device::{Device, DeviceError, Kernel, RUN_DIR, backend, volume};
+use spline_process::config::path;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -74,7 +78,7 @@ pub struct Listed {
 ///
 /// # Errors
 /// Why not, with the remedy.
-pub fn map(wanted: args::Export, device: Option<Device>) -> anyhow::Result<Mapped> {
+pub fn map(wanted: flags::Export, device: Option<Device>) -> anyhow::Result<Mapped> {
     let volume = wanted.volume.clone();
     let (device, export) = start(wanted, device, &[], true)?;
     Ok(Mapped::new(volume, device, export))
@@ -86,12 +90,12 @@ pub fn map(wanted: args::Export, device: Option<Device>) -> anyhow::Result<Mappe
 ///
 /// # Errors
 /// If there is such a line. The others are carried out all the same.
-pub fn map_all(wanted: args::MapAll, output: Output) -> anyhow::Result<()> {
+pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
     let (mut rows, named) = (nbdtab::read(&wanted.tab)?, nbdtab::named_devices(&wanted.tab));
     // Those without a device get what the others leave.
     rows.sort_by_key(|row| row.as_ref().is_ok_and(|row| row.device.is_none()));
     let map = |row: nbdtab::Row| {
-        let export = args::Export {
+        let export = flags::Export {
             volume: row.volume.clone(),
             read_only: row.read_only,
             shared: row.shared,
@@ -122,7 +126,7 @@ pub fn map_all(wanted: args::MapAll, output: Output) -> anyhow::Result<()> {
 /// Starts a nebd for the volume's device, unless there is one. If none is named, it takes a free one that is not `reserved`. Returns the
 /// export if `waits` is set, or if it serves already.
 fn start(
-    wanted: args::Export,
+    wanted: flags::Export,
     device: Option<Device>,
     reserved: &[Device],
     waits: bool,
@@ -310,4 +314,18 @@ pub fn table(listed: &[Listed]) -> String {
             ]
         }),
     )
+}
+
+/// Which volumes to map.
+#[derive(Args, Debug)]
+pub struct MapAllFlags {
+    /// The file that names them
+    #[arg(long, default_value = "/etc/spline/nbdtab", value_name = "FILE", value_parser = path::parser())]
+    pub tab: PathBuf,
+    /// Link socket of this host's gateway
+    #[arg(long, env = "SPLINE_GATEWAY", default_value = GATEWAY_SOCKET, value_name = "PATH", value_parser = path::parser())]
+    pub gateway: PathBuf,
+    /// Directory of the status files
+    #[arg(long, env = "SPLINE_RUNTIME_DIR", default_value = RUNTIME_DIR, value_name = "DIR", value_parser = path::parser())]
+    pub runtime_dir: PathBuf,
 }

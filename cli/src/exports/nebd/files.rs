@@ -6,16 +6,13 @@
 //! digest. So does a name that is too long. Volume names contain no `+` before an `@`, and no `/` after it.
 
 use super::status::{ExportStatus, Kind};
+use crate::flags::value::NAME_BYTES_MAX;
 use anyhow::ensure;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Longest path of a unix socket, bytes (`sun_path` less its final zero).
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;
-/// Longest name of a file, bytes.
-const NAME_BYTES_MAX: usize = 255;
-/// Longest name of a volume that can be exported, bytes. nebd uses it in the names of its own files too.
-pub const VOLUME_BYTES_MAX: usize = NAME_BYTES_MAX - ".vhost.json.new".len();
 /// Length of a digest with its separator.
 const DIGEST_BYTES: usize = "++0123456789abcdef".len();
 
@@ -86,6 +83,7 @@ fn digest(text: &str) -> u64 {
 mod tests {
     use super::*;
     use crate::exports::nbd_client::NbdAddress;
+    use crate::flags::value::VOLUME_BYTES_MAX;
     use std::collections::HashSet;
 
     const DIR: &str = "/run/spline/nebd";

@@ -13,9 +13,10 @@ pub mod usage;
 
 use crate::blocking::blocking;
 use crate::metrics::Metrics;
-use crate::replica::copyset::{Copyset, ServerState, chunkserver_of, node_of};
+use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
 use crate::replica::registry::{Copysets, Standing};
 use crate::replica::scrub::Scrub;
+use crate::replica::server_state::ServerState;
 use crate::service::rejected_peers::Strangers;
 use crate::state_machine::command::Command;
 use address_book::{Place, Revision, resolve, save};

@@ -7,8 +7,9 @@ pub mod catalogue;
 pub mod transport;
 
 use crate::control::heartbeat::address_book::{Place, resolve};
-use crate::replica::copyset::{Copyset, ServerState};
+use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
+use crate::replica::server_state::ServerState;
 use crate::state_machine::fence::eras::Eras;
 use catalogue::Catalogue;
 use spline_raft::{GroupStatus, LogPosition, NodeId, Role};

@@ -10,6 +10,7 @@ pub mod reads;
 
 use crate::replica::leader_transfer::Asked;
 use crate::replica::repair::{self, Hashes, Progress, Unmended};
+use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
 use crate::state_machine::fence::FenceTable;
@@ -17,13 +18,11 @@ use crate::store::map::Parts;
 use crate::store::{MapId, Reservation, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use spline_raft::{Address, Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, RaftHost, Role};
+use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, Role};
 use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable};
-use spline_wire::{Caller, Greeting, Identity, Party};
-use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, RwLockReadGuard};
 use std::time::Instant;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 /// Most requests of one copyset at once; more are refused as overloaded. Enough for two volumes.
 const INFLIGHT_REQUESTS: usize = 2048;
@@ -31,56 +30,6 @@ const INFLIGHT_REQUESTS: usize = 2048;
 const READ_TRIES: usize = 3;
 /// Most damaged blocks that one read mends. Beyond that, another replica should serve it.
 const MENDS: usize = 64;
-
-/// State that all copysets of a server share.
-pub struct ServerState {
-    /// The raft host, which knows which peers are connected.
-    pub host: RaftHost,
-    /// Bytes that requests under way may still take, in units of 4 KiB; `bounded`.
-    pub budget: Semaphore,
-    /// Chunkservers that have no room for another chunk, as the metadata server last said.
-    pub full: ArcSwap<HashSet<ChunkserverId>>,
-    /// Addresses and identities of the peers, as the metadata server last said.
-    pub book: ArcSwap<HashMap<HostId, Address>>,
-    /// The identity of this server.
-    pub identity: Identity,
-    /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
-    pub filling: tokio::sync::Mutex<()>,
-    /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and each checkpoint syncs.
-    pub freeing: tokio::sync::Mutex<()>,
-}
-
-impl ServerState {
-    /// Bytes that all requests under way may take together.
-    pub const BUDGET_BYTES: usize = 256 << 20;
-    const UNIT: usize = 4096;
-
-    /// Makes the state of a server without requests. No chunkserver is known to be full.
-    pub fn new(host: RaftHost, identity: Identity) -> Self {
-        Self {
-            host,
-            budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
-            full: ArcSwap::default(),
-            book: ArcSwap::default(),
-            identity,
-            filling: tokio::sync::Mutex::default(),
-            freeing: tokio::sync::Mutex::default(),
-        }
-    }
-
-    /// Returns a caller for the chunkserver that has a replica; `None` if its address is not known.
-    pub fn caller(&self, replica: NodeId) -> Option<Caller> {
-        let book = self.book.load();
-        let Address { socket, store } = book.get(&replica.host())?;
-        let to = Party { id: replica.host().0, store: store.clone() };
-        Some(Caller::new(*socket, Greeting { from: self.identity.clone(), to }))
-    }
-
-    fn admit(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Fault> {
-        let units = u32::try_from(bytes.div_ceil(Self::UNIT).max(1)).unwrap_or(u32::MAX);
-        self.budget.try_acquire_many(units).map_err(|_| Fault::Unavailable(Unavailable::Overloaded))
-    }
-}
 
 /// The result of a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -11,7 +11,8 @@ pub(crate) mod directories;
 
 use crate::blocking::blocking;
 use crate::metrics::Metrics;
-use crate::replica::copyset::{Copyset, ServerState, node_of};
+use crate::replica::copyset::{Copyset, node_of};
+use crate::replica::server_state::ServerState;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
 use crate::state_machine::{CopysetMachine, Found, Shared};
 use crate::store::Disk;

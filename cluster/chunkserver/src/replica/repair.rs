@@ -20,7 +20,7 @@ mod hashes;
 
 pub use hashes::Hashes;
 
-use crate::replica::copyset::ServerState;
+use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::Proof;

@@ -2,6 +2,7 @@
 //!
 //! Must not know: how a request is carried out.
 
+use crate::denial::Denial;
 use crate::replica::registry::Copysets;
 use spline_trust::{Peer, Refusal, Role, Trust};
 use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, CopysetId};
@@ -22,31 +23,6 @@ pub enum Rights {
     Worker,
     /// Raft, and a look at a replica to mend or compare its own, in the copysets of which it is a member.
     Chunkserver(ChunkserverId),
-}
-
-/// Why a request is refused.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Denial {
-    /// The request is one of the other role.
-    #[error(
-        "only gateways may read and change chunks, workers may read snapshots and fill clones, and only chunkservers may speak raft"
-    )]
-    WrongRole,
-    /// The sender has no replica of the copyset.
-    #[error(
-        "the sender is not known as a member of the copyset; that is normal for some seconds after a replica has moved"
-    )]
-    ForeignGroup,
-}
-
-impl Denial {
-    /// The label `reason` of the counter.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::WrongRole => "wrong_role",
-            Self::ForeignGroup => "foreign_group",
-        }
-    }
 }
 
 impl Rights {

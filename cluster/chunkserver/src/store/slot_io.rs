@@ -3,8 +3,9 @@
 //! Called by [`super::chunk`] and for large writes. Must not know: chunks, maps, what a mismatch means.
 //!
 //! A change works on memory alone: blocks go to the [`write_buffer`], checksums to the [`checksum_cache`], and the [`flusher`] writes both
-//! later, checksums first to the [`checksum_log`]. If a change needs something that is not in memory, it changes nothing and names the [`Miss`]. [`SlotIo::retry`] fetches that, into
-//! the [`block_cache`] if it is a block, and calls it again. So no lock is held while the disk works. Invariants: `bounded`.
+//! later, checksums first to the [`checksum_log`]. If a change needs something that is not in memory, it changes nothing and names the
+//! [`Miss`]. [`SlotIo::retry`] fetches that, into the [`block_cache`] if it is a block, and calls it again. So no lock is held while the
+//! disk works. Invariants: `bounded`.
 
 mod address;
 mod block_cache;
@@ -24,6 +25,7 @@ use super::map::Slot;
 use super::slab::Slab;
 use super::waits::Waits;
 use super::{Slabs, StoreError};
+use crate::config::CACHE_BYTES_MIN;
 use address::PAGE_SUMS;
 use block_cache::{BLOCK_COST, BlockCache};
 use bytes::Bytes;
@@ -49,8 +51,6 @@ const BUFFER_BLOCKS: usize = 4096;
 const CHANGED_BYTES: usize = 48 << 20;
 /// Changes wait while so many checksums wait for the checksum log: 16 MiB.
 const UNLOGGED_MAX: usize = 1 << 20;
-/// The least memory for the caches. With less, what one change needs could evict what another has just fetched.
-pub const CACHE_BYTES_MIN: u64 = 32 << 20;
 /// The part of it that checksums leave to blocks.
 const BLOCK_BYTES_MIN: usize = 24 << 20;
 /// Most reads into the cache at once. Together they take a third of that, so they do not evict one another.

@@ -5,9 +5,9 @@
 
 use super::Config;
 use crate::state::MetaState;
+use crate::state::members::Settings;
 use serde_json::Value;
 use spline_types::Level;
-use std::collections::BTreeMap;
 
 /// The keys.
 const KEYS: [&str; 14] = [
@@ -28,9 +28,6 @@ const KEYS: [&str; 14] = [
 ];
 /// So many of them are known before level 4. A build fails to lead if one is stored that it does not know.
 const OLDER_KEYS: usize = 9;
-
-/// Values by key, as people write them.
-pub type Settings = BTreeMap<String, String>;
 
 /// Whether a setting may be stored in a cluster of this level.
 pub(crate) fn may_be_stored(key: &str, level: Level) -> bool {

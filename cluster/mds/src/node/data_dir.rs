@@ -4,6 +4,7 @@
 
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::node::Retired;
 use crate::node::members::identity::{self, Identity, random_id};
 use crate::node::peers;
 use crate::ops::hosts::own_certificate::uses_trust_dir;
@@ -12,8 +13,8 @@ use crate::state::members::MemberId;
 use crate::storage::log::Ledger;
 use crate::storage::machine::Machine;
 use crate::storage::tables::Store;
+use crate::storage::tables::TABLES;
 use crate::storage::voters::node_of;
-use crate::{Retired, TABLES};
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
@@ -283,7 +284,8 @@ mod tests {
             admin_socket: "".into(),
             ..Config::default()
         };
-        let mut restoring = std::pin::pin!(restore(Source::Chunkservers, &config));
+        let mut restoring =
+            std::pin::pin!(restore(Source::Chunkservers(crate::service::catalogues::serve), &config));
         assert!(futures_util::FutureExt::now_or_never(&mut restoring).is_none(), "it waits for chunkservers");
         let refused =
             crate::Mds::start(config.clone(), &mut Registry::default()).await.err().expect("does not start");

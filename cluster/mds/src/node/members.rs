@@ -11,12 +11,14 @@ pub mod status;
 
 pub use peer_info::Card;
 
+use crate::clock::unix_ms;
 use crate::node::peers::Peer;
-use crate::ops::context::unix_ms;
+use crate::ops::hosts::MemberGroup;
 use crate::ops::leadership::Terms;
 use crate::state::members::{MEMBERS_MAX, MemberId, Roster};
 use crate::storage::log::Revision;
 use crate::storage::voters::{member_of, node_of};
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use identity::Identity;
 use peer_info::{Dismissal, Receiver};
@@ -60,6 +62,24 @@ pub async fn answering(addresses: &[String], cluster: &str) -> Vec<Card> {
         .into_iter()
         .flatten()
         .collect()
+}
+
+impl MemberGroup for Members {
+    fn is_alone(&self) -> bool {
+        Self::is_alone(self)
+    }
+
+    fn others(&self) -> Vec<(MemberId, SocketAddr)> {
+        Self::others(self)
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        Self::addresses(self)
+    }
+
+    fn hand_over_to<'a>(&'a self, wanted: &'a [MemberId]) -> BoxFuture<'a, bool> {
+        Box::pin(Self::hand_over_to(self, wanted))
+    }
 }
 
 impl Members {

@@ -3,18 +3,20 @@
 //! Only the tables are written. When the server starts on them, [`crate::ops::recovery`] brings them up to date. A restore that is
 //! interrupted leaves nothing that serves, and can be repeated. Must never know: raft, generated types.
 
-pub(crate) mod catalogues;
+pub mod catalogues;
 mod keys;
 
+use crate::clock::unix_ms;
+use crate::config::Config;
 use crate::node::data_dir::{self, UNFINISHED};
 use crate::node::members;
-use crate::ops::context::unix_ms;
 use crate::ops::hosts::{keyring, policy};
 use crate::state::MetaState;
 use crate::storage::dump;
 use crate::storage::tables::Store;
-use crate::{Config, TABLES};
+use crate::storage::tables::TABLES;
 use anyhow::{Context, bail, ensure};
+use catalogues::Gathering;
 use futures_util::future::LocalBoxFuture;
 use spline_types::Level;
 use std::collections::BTreeSet;
@@ -34,9 +36,12 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 pub enum Source<'a> {
     /// A file from `spline mds backup`, or a data directory of any build, which may be the configured one.
     Path(&'a Path),
-    /// The catalogue that chunkservers keep.
-    Chunkservers,
+    /// The catalogue that chunkservers keep, and the server that they send it to.
+    Chunkservers(CatalogueServer),
 }
+
+/// Serves the calls of chunkservers during a restore, until it is dropped.
+pub type CatalogueServer = fn(TcpListener, Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
 /// Restores to `config.data_dir`, which must be empty unless it is the source. Blocks while it reads and writes.
 ///
@@ -85,7 +90,7 @@ async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -
             let read = fs::read(path).and_then(|bytes| dump::read(&bytes));
             (read.with_context(|| format!("can not restore path={}", path.display()))?.0, None)
         }
-        Source::Chunkservers => {
+        Source::Chunkservers(server) => {
             let listener = TcpListener::bind(config.listen).await.with_context(|| {
                 format!(
                     "can not listen for chunkservers; is the metadata server stopped: listen={}",
@@ -96,7 +101,7 @@ async fn restore_from(source: Source<'_>, key: Option<&Path>, config: &Config) -
             if let Some(own) = &own {
                 spline_trust::current().apply(own.clone())?;
             }
-            let state = catalogues::gather(listener).await?;
+            let state = catalogues::gather(listener, server).await?;
             // Without any catalogue, the authorities are those that the chunkservers have just accepted.
             own = own.or_else(|| keys::first_policy(state.cluster()));
             (state, None)

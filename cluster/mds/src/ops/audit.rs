@@ -5,107 +5,26 @@
 
 pub(crate) mod rate_limit;
 
-pub(crate) use crate::storage::audit::text::Details;
-
-use crate::ops::context::{Context, unix_ms};
+use crate::ops::context::Context;
 use crate::state::MetaState;
-use crate::state::audit::{End, Entry};
 use crate::state::command::Command;
 use crate::state::refusal::Refusal;
+use crate::storage::audit::{Call, LEVEL};
 use futures_util::FutureExt;
 use spline_rpc::caller::Who;
-use spline_types::Level;
-use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The first level whose formats have the log.
-pub(crate) const LEVEL: Level = Level::SNAPSHOTS;
-
-tokio::task_local! {
-    static CALL: Arc<Call>;
-}
-
-/// A call under way. It goes to the journal when it is dropped, so also if its caller goes away.
-pub(crate) struct Call(Mutex<Progress>);
-
-struct Progress {
-    entry: Entry,
-    details: Details,
-    /// What the log has.
-    logged: Option<Entry>,
-    is_forgotten: bool,
-}
-
-impl Progress {
-    fn entry(&self, end: End) -> Entry {
-        Entry { details: self.details.to_string(), end, ..self.entry.clone() }
+/// Records the outcome of a call; without `context` only in the journal. Returns whether the log has it.
+pub(crate) async fn end(call: &Call, error: Option<&str>, context: Option<&Context>) -> bool {
+    let (entry, logged) = call.finish(error);
+    if logged.as_ref() == Some(&entry) {
+        return true;
     }
-}
-
-impl Call {
-    pub(crate) fn new(who: &Who, action: &str, details: Details) -> Arc<Self> {
-        let entry = Entry {
-            call: rand::random(),
-            ms: unix_ms(),
-            user: who.user.as_deref().map(crate::storage::audit::text::value).unwrap_or_default(),
-            host: who.host.as_ref().map(|host| host.name.to_string()).unwrap_or_default(),
-            address: who.address.map(|address| address.to_string()).unwrap_or_default(),
-            action: action.to_owned(),
-            ..Entry::default()
-        };
-        Arc::new(Self(Mutex::new(Progress { entry, details, logged: None, is_forgotten: false })))
-    }
-
-    /// Does the call's work. Tasks that it spawns do not belong to the call.
-    pub(crate) fn run<F: Future>(self: &Arc<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
-        CALL.scope(Arc::clone(self), work)
-    }
-
-    /// Keeps the call out of the journal.
-    pub(crate) fn forget(&self) {
-        self.progress().is_forgotten = true;
-    }
-
-    /// Records the outcome; without `context` only in the journal. Returns whether the log has it.
-    pub(crate) async fn end(&self, error: Option<&str>, context: Option<&Context>) -> bool {
-        let (entry, logged) = {
-            let mut progress = self.progress();
-            progress.entry.end =
-                error.map_or(End::Ok, |error| End::Failed(crate::storage::audit::text::error(error)));
-            (progress.entry(progress.entry.end.clone()), progress.logged.take())
-        };
-        if logged.as_ref() == Some(&entry) {
-            return true;
-        }
-        let Some(context) = context else { return false };
-        // Entries would let an old copy of the metadata catch up with the revision by which it is found out.
-        let may_log = logged.is_some() || context.may_decide().now_or_never() == Some(Ok(()));
-        may_log
-            && context.ledger.peek(MetaState::format_level) >= LEVEL
-            && context.ledger.propose(Command::Audit(entry.into(), None)).await.is_ok()
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for Call {
-    fn drop(&mut self) {
-        let progress = self.progress();
-        if !progress.is_forgotten {
-            let Entry { user, host, address, action, end, .. } = &progress.entry;
-            let ((outcome, error), details) = (end.words(), progress.details.to_string());
-            let [user, host, address, details, error] =
-                [user, host, address, &details, error].map(|text| Some(text).filter(|text| !text.is_empty()));
-            tracing::info!(action, details, user, host, address, outcome, error, "audit");
-        }
-    }
-}
-
-/// Adds to the entry of the call under way what its request does not tell.
-pub fn note(key: &str, value: impl Display) {
-    let _ = CALL.try_with(|call| call.progress().details.add(key, &value.to_string()));
+    let Some(context) = context else { return false };
+    // Entries would let an old copy of the metadata catch up with the revision by which it is found out.
+    let may_log = logged.is_some() || context.may_decide().now_or_never() == Some(Ok(()));
+    may_log
+        && context.ledger.peek(MetaState::format_level) >= LEVEL
+        && context.ledger.propose(Command::Audit(entry.into(), None)).await.is_ok()
 }
 
 /// Does and records what a schedule has ordered.
@@ -119,42 +38,8 @@ pub(crate) async fn scheduled<T>(
     let who = Who { user: Some("(schedule)".into()), ..Who::default() };
     let call = Call::new(&who, action, details.iter().copied().collect());
     let result = call.run(work).await;
-    if !call.end(result.as_ref().err().map(|refusal| refusal.message.as_str()), Some(context)).await {
+    if !end(&call, result.as_ref().err().map(|refusal| refusal.message.as_str()), Some(context)).await {
         context.metrics.unaudited.inc();
     }
     result
-}
-
-/// Wraps a command in the entry of the call under way, if there is one.
-pub(crate) fn carry(command: Command, level: Level) -> Command {
-    let entry = CALL.try_with(|call| {
-        let progress = call.progress();
-        progress.entry(if concludes(&progress.entry.action, &command) { End::Ok } else { End::Unknown })
-    });
-    match entry {
-        Ok(entry) if level >= LEVEL && !matches!(command, Command::Audit(..)) => {
-            Command::Audit(entry.into(), Some(command.into()))
-        }
-        _ => command,
-    }
-}
-
-/// Tells the call under way that a command of [`carry`] was carried out.
-pub(crate) fn carried(command: Command) {
-    if let Command::Audit(entry, Some(_)) = command {
-        let _ = CALL.try_with(|call| call.progress().logged = Some(*entry));
-    }
-}
-
-/// Whether an action is done with this command. That saves a second sync where calls are many, or a guest waits.
-fn concludes(action: &str, command: &Command) -> bool {
-    matches!(
-        (action, command),
-        ("volume.create", Command::CreateVolume { .. })
-            | ("volume.resize", Command::ResizeVolume { .. })
-            | ("volume.rename", Command::RenameVolume { .. })
-            | ("volume.limit", Command::SetLimits { .. })
-            | ("volume.delete", Command::DeleteVolume { .. })
-            | ("volume.force_open" | "volume.take_over", Command::OpenSession { .. })
-    )
 }

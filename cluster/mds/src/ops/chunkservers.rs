@@ -15,7 +15,8 @@ mod tick;
 pub mod upgrade;
 pub mod watch;
 
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::ops::health::{lack, sites};
 use crate::ops::volume::no_such_volume;
 use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};

@@ -14,7 +14,7 @@ use crate::state::refusal::Refusal;
 use crate::storage::log::{Ledger, Revision};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// How often a call that waits for chunkservers checks whether it has waited long enough.
@@ -203,9 +203,4 @@ fn outdated(newer: Revision, own: Revision) -> Refusal {
          lost, stop it, run spline-mds restore, and start it again: seen={}.{} own={}.{}",
         newer.history, newer.index, own.history, own.index
     ))
-}
-
-/// The wall clock, in milliseconds since 1970.
-pub fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -8,6 +8,7 @@
 mod admin;
 mod background;
 mod certificates;
+mod key_holder;
 pub mod keyring;
 pub mod own_certificate;
 pub mod plan;
@@ -20,13 +21,14 @@ pub use admin::Invited;
 pub use certificates::Certified;
 pub use policy_sync::Orders;
 
-use crate::node::members::Members;
 use crate::ops::context::Context;
 use crate::ops::leadership::Terms;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::hosts::HostCommand;
+use crate::state::members::MemberId;
 use crate::state::refusal::Refusal;
+use futures_util::future::BoxFuture;
 use keyring::Keyring;
 use spline_rpc::caller::Who;
 use spline_trust::{Role, Trust};
@@ -34,10 +36,25 @@ use spline_types::ChunkserverId;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+/// What the work on hosts needs of the other metadata servers.
+pub trait MemberGroup: Send + Sync {
+    /// Whether this server is the only one that votes.
+    fn is_alone(&self) -> bool;
+
+    /// The others, and where they listen.
+    fn others(&self) -> Vec<(MemberId, SocketAddr)>;
+
+    /// The addresses of all that clients are told.
+    fn addresses(&self) -> Vec<String>;
+
+    /// Lets one of these lead. Returns whether one does.
+    fn hand_over_to<'a>(&'a self, wanted: &'a [MemberId]) -> BoxFuture<'a, bool>;
+}
+
 /// The operations on hosts. They outlast a term, because the keys do.
 pub struct Hosts {
     terms: Arc<Terms>,
-    members: Arc<Members>,
+    members: Arc<dyn MemberGroup>,
     trust: Trust,
     /// The keys of the authorities.
     pub keyring: Keyring,
@@ -49,7 +66,7 @@ pub struct Hosts {
 
 impl Hosts {
     /// Reads the keys. Others reach this server at `address`.
-    pub fn new(terms: Arc<Terms>, members: Arc<Members>, trust: Trust, address: SocketAddr) -> Self {
+    pub fn new(terms: Arc<Terms>, members: Arc<dyn MemberGroup>, trust: Trust, address: SocketAddr) -> Self {
         let keyring = Keyring::open(&terms.config.data_dir);
         Self { terms, members, trust, keyring, address, making: Default::default() }
     }

@@ -3,7 +3,7 @@
 //!
 //! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never know: how a leader is elected.
 
-use crate::config::{Config, Settings};
+use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::chunkservers::Cluster;
 use crate::ops::context::{Age, Context};
@@ -13,6 +13,7 @@ use crate::ops::tasks::Tasks;
 use crate::ops::volume::Volumes;
 use crate::state::MetaState;
 use crate::state::command::Command;
+use crate::state::members::Settings;
 use crate::state::refusal::Refusal;
 use crate::storage::log::Ledger;
 use spline_types::Level;

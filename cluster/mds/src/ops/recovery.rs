@@ -10,9 +10,10 @@ pub mod catalogue;
 pub mod inventory;
 pub(crate) mod sessions;
 
+use crate::clock::unix_ms;
+use crate::condition::{Condition, Writes};
 use crate::ops::chunkservers::orders::Place;
-use crate::ops::context::{Context, unix_ms};
-use crate::ops::health::{Condition, Writes};
+use crate::ops::context::Context;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::recovery::{Claim, Step};

@@ -8,7 +8,8 @@ pub mod lease;
 mod takeover;
 pub mod waiters;
 
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, no_such_volume};
 use crate::scheduler::allocation::Allocator;

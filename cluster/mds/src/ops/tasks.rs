@@ -17,7 +17,8 @@ pub mod stores;
 pub mod work;
 pub mod worker_registry;
 
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::ops::snapshot::Snapshots;
 use crate::ops::volume::no_such_volume;
 use crate::state::MetaState;

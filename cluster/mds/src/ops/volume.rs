@@ -3,7 +3,8 @@
 //! Called by [`crate::service`]. Requests are checked before they are logged. `apply` checks names and epochs again, because only it knows
 //! the newest state. Must never know: generated types.
 
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::state::MetaState;
 use crate::state::command::{Answer, Command};
 use crate::state::record::Volume;

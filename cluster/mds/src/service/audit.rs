@@ -26,11 +26,11 @@ impl pb::audit_server::Audit for Service {
         let term = self.term().await?;
         self.serve("audit.list", async {
             let level = term.context.ledger.peek(MetaState::format_level);
-            if level < crate::ops::audit::LEVEL {
+            if level < crate::storage::audit::LEVEL {
                 return Err(Refusal::precondition(format!(
                     "until `spline cluster upgrade`, the audit log is only in the journals of the metadata servers, see \
                      `journalctl -u spline-mds -g audit`: level={level} needed={}",
-                    crate::ops::audit::LEVEL
+                    crate::storage::audit::LEVEL
                 )));
             }
             page(&asked, &term.context.ledger.read(|state| rows(&asked, state)).await?)

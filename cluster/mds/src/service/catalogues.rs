@@ -4,7 +4,7 @@
 use super::recovery::{MESSAGE_BYTES_MAX, Pieces};
 use crate::node::restore::catalogues::Gathering;
 use crate::storage::log::Revision;
-use futures_util::future::{Either, Ready, ready};
+use futures_util::future::{Either, LocalBoxFuture, Ready, ready};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::guard::{Guard, Guarded};
@@ -22,15 +22,15 @@ use tonic::{Request, Response, Status};
 const CENSUS: u64 = 1;
 
 /// Serves until it is dropped.
-pub(crate) async fn serve(
-    listener: TcpListener,
-    gathering: Gathering,
-) -> Result<(), tonic::transport::Error> {
+pub fn serve(listener: TcpListener, gathering: Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     let service =
         pb::recovery_server::RecoveryServer::new(gathering).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let service = OnlyRecovery(Guarded::new(service, &Guard::new(&mut Registry::default())));
     let incoming = server::incoming(Gate::new(listener, spline_trust::current()));
-    server::serve(tonic::transport::Server::builder(), service, incoming, std::future::pending()).await
+    Box::pin(async move {
+        Ok(server::serve(tonic::transport::Server::builder(), service, incoming, std::future::pending())
+            .await?)
+    })
 }
 
 fn not_yet() -> Status {

@@ -1,8 +1,8 @@
 //! The service `Disks`: operators drain, maintain and remove chunkservers.
 
 use super::Service;
+use crate::clock::unix_ms;
 use crate::ops::chunkservers::disks::{Disk, Disks, Wish};
-use crate::ops::context::unix_ms;
 use spline_rpc::mds as pb;
 use std::time::Duration;
 use tonic::{Request, Response, Status};

@@ -2,7 +2,6 @@
 
 use super::MetaState;
 use super::rows::Key;
-use crate::config::Settings;
 use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
@@ -146,6 +145,9 @@ impl MetaState {
         Ok(Answer::Done)
     }
 }
+
+/// Values by key, as people write them.
+pub type Settings = BTreeMap<String, String>;
 
 #[cfg(test)]
 mod tests {

@@ -32,7 +32,7 @@ pub struct Counters {
     pub members: super::members::Roster,
     /// Settings that hold on all of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub settings: crate::config::Settings,
+    pub settings: crate::state::members::Settings,
     /// Addresses of the metadata servers before the last restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_members: Vec<std::net::SocketAddr>,

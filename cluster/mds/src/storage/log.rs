@@ -3,10 +3,10 @@
 //! Called by the operations ([`crate::ops::volume`], [`crate::ops::session`], [`crate::ops::chunkservers`]). Must never know: what commands
 //! mean, who requests them.
 
-use crate::ops::audit;
 use crate::state::MetaState;
 use crate::state::command::{Command, Outcome};
 use crate::state::refusal::Refusal;
+use crate::storage::audit;
 use crate::storage::machine::SharedState;
 use crate::storage::tables::Store;
 use crate::storage::voters::Seats;

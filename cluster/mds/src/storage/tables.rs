@@ -377,3 +377,6 @@ impl From<Position> for LogPosition {
         Self { term, node, index }
     }
 }
+
+/// File name of the tables.
+pub(crate) const TABLES: &str = "meta.redb";

@@ -3,6 +3,7 @@
 //! A new server is a learner. Learners get votes when that makes the number of votes odd: an even number bears no more losses than the odd
 //! one below it.
 
+use crate::metrics::MemberCounts;
 use crate::state::members::{MemberId, Roster};
 use crate::state::refusal::Refusal;
 use spline_raft::{Group, NodeId};
@@ -70,6 +71,15 @@ pub enum Step {
 }
 
 impl Seats {
+    /// Their numbers, for the metrics.
+    pub fn counts(&self) -> MemberCounts {
+        MemberCounts {
+            voters: self.those(|seat| seat.votes).len(),
+            answering: self.those(|seat| seat.votes && seat.is_ready()).len(),
+            learners: self.those(|seat| !seat.votes).len(),
+        }
+    }
+
     /// As this server sees them.
     pub fn of(group: &Group) -> Self {
         let (progress, status) = (group.progress(), group.status());

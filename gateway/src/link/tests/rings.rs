@@ -1,8 +1,8 @@
 //! Links with a ring, from nebd's side: what is served, which errors close them, how they are handed over and resumed.
 
 use super::*;
-use crate::link::ring::{Freeze, Frozen};
 use crate::service::watchdog::progress;
+use crate::session::frozen_link::{Freeze, Frozen};
 use crate::upgrade::Reopening;
 use futures_util::FutureExt;
 use spline_link::memory::SharedMemory;

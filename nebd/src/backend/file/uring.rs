@@ -5,6 +5,7 @@
 //! IORING_REGISTER_RESTRICTIONS), so that they hold even for a guest that has taken over this process. Used by [`file`](super).
 
 use super::requests::Flight;
+use crate::sys::uring::REGISTER_LEFT;
 use io_uring::register::Restriction;
 use io_uring::squeue::Flags;
 use io_uring::{IoUring, Probe, opcode, squeue, types};
@@ -28,11 +29,6 @@ const DIRECT: u32 = 1;
 const SYNCS: u32 = 2;
 /// A table without files. The last index is for the pipe, which the kernel closes when no operation is running any more.
 const EMPTY: [RawFd; 4] = [-1; 4];
-
-/// The operations of io_uring_register that stay allowed: to enable the ring, and to change its table of files.
-pub const REGISTER_LEFT: [u8; 2] = [REGISTER_FILES_UPDATE, REGISTER_ENABLE_RINGS];
-const REGISTER_FILES_UPDATE: u8 = 6;
-const REGISTER_ENABLE_RINGS: u8 = 12;
 
 /// The ring.
 pub struct Ring {

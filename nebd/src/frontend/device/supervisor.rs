@@ -7,7 +7,8 @@
 //! The device is disconnected when the keeper is told to stop, unless somebody uses it. Then it stays, and its requests wait for the next
 //! keeper, so a restart of the service goes unnoticed.
 
-use super::{Ask, DATAGRAM_BYTES, Known, Told};
+use super::{Ask, DATAGRAM_BYTES, Told};
+use crate::config::Known;
 use anyhow::{Context, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;

@@ -11,7 +11,7 @@
 //! The kernel caches a filter's answer for calls whose arguments the filter does not check, so the length of the list does not slow down
 //! IO.
 
-use crate::backend::file::uring::REGISTER_LEFT;
+use crate::sys::uring::REGISTER_LEFT;
 use anyhow::Context;
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,

@@ -141,7 +141,9 @@ impl Desk {
             tracing::info!(volume = %hello.volume, "export has had the volume, so this link may not take it from another gateway");
         }
         let gateway = socket::unix()?;
-        if let Err(error) = sender::name(gateway.as_fd(), self.orders.nebd, crate::random_instance().0) {
+        if let Err(error) =
+            sender::name(gateway.as_fd(), self.orders.nebd, crate::sys::random::random_instance().0)
+        {
             tracing::debug!(%error, "the gateway will name the porter instead of nebd");
         }
         socket::connect(&gateway, &self.orders.gateway)?;

@@ -3,7 +3,7 @@
 //! Used by the porter's [`event_loop`](super::event_loop). Must not know: sockets.
 
 use crate::config::Checked;
-use crate::frontend::device::Known;
+use crate::config::Known;
 use serde::{Deserialize, Serialize};
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,

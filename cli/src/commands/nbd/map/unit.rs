@@ -2,11 +2,11 @@
 //!
 //! Called by `map`. Must not know: the kernel's devices.
 
-use crate::args;
 use crate::exports::nebd::LOOK_EVERY;
 use crate::exports::nebd::status::{ExportStatus, Kind};
 use crate::exports::systemd::{self, systemctl};
 use crate::exports::{self, SERVE_LIMIT};
+use crate::flags;
 use anyhow::{Context, bail};
 use spline_nbd_device::{Device, RUN_DIR};
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ pub(super) fn device_of(volume: &str) -> Option<Device> {
 /// # Errors
 /// Why it does not start, in its own words.
 pub(super) fn start(
-    wanted: &args::Export,
+    wanted: &flags::Export,
     device: Device,
     waits: bool,
 ) -> anyhow::Result<Option<ExportStatus>> {
@@ -80,7 +80,7 @@ pub(super) fn start(
     served.map(Some)
 }
 
-fn wait(wanted: &args::Export, unit: &str) -> anyhow::Result<ExportStatus> {
+fn wait(wanted: &flags::Export, unit: &str) -> anyhow::Result<ExportStatus> {
     let deadline = Instant::now() + SERVE_LIMIT;
     loop {
         if let Some(found) = exports::serving(Kind::Device, &wanted.volume, &wanted.runtime_dir, SERVE_LIMIT)?
@@ -116,7 +116,7 @@ fn has_user() -> bool {
     users.lines().any(|line| line.split(':').next() == Some(USER))
 }
 
-fn toml(wanted: &args::Export, device: Device, user: Option<&str>) -> String {
+fn toml(wanted: &flags::Export, device: Device, user: Option<&str>) -> String {
     let text = |value: &str| serde_json::Value::from(value).to_string();
     let mut lines = vec![
         format!("gateway_socket = {}", text(&wanted.gateway.to_string_lossy())),
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn golden_text_of_a_config() {
-        let wanted = args::Export {
+        let wanted = flags::Export {
             volume: "vm/web".into(),
             read_only: true,
             shared: false,

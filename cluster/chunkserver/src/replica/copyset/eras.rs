@@ -3,7 +3,8 @@
 //! Called by the copyset and the heartbeat. Must not know: names of snapshots, who reads them. Invariants: `seal_before_read` (a snapshot
 //! is read only after a newer era is in the log, so no late change gets into it any more).
 
-use super::{Copyset, Outcome, ServerState, fault_of};
+use super::{Copyset, Outcome, fault_of};
+use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, encode_eras};
 use bytes::{Buf, Bytes};

@@ -6,7 +6,7 @@
 //! [`Progress`] | a hash u64 for each of these parts, 0 if it is not known.
 
 use super::{Progress, call};
-use crate::replica::copyset::ServerState;
+use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::chunk::PartHash;
 use crate::store::map::Parts;

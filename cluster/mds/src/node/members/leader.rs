@@ -1,10 +1,11 @@
 //! What the leader does for the group: it admits and removes servers, changes settings, and hands over when it can not go on.
 
 use super::{CARD_LIFE, Card, Members};
-use crate::config::{Settings, may_be_stored};
+use crate::config::may_be_stored;
 use crate::ops::context::Context;
 use crate::state::MetaState;
 use crate::state::command::Command;
+use crate::state::members::Settings;
 use crate::state::members::{MemberCommand, MemberId};
 use crate::state::refusal::Refusal;
 use crate::storage::voters::{Seats, Step, node_of};
@@ -217,7 +218,7 @@ impl Members {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
-            self.terms.metrics.members(leads.then(|| Seats::of(&self.group)).as_ref());
+            self.terms.metrics.members(leads.then(|| Seats::of(&self.group).counts()));
             if let Ok(config) = self.terms.ledger.peek(|state| self.terms.config.with(state.settings())) {
                 self.host.set_thresholds(config.thresholds());
             }

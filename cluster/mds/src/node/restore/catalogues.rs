@@ -20,7 +20,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What has been collected. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Gathering(Arc<Mutex<Gathered>>);
+pub struct Gathering(Arc<Mutex<Gathered>>);
 
 #[derive(Default)]
 struct Gathered {
@@ -96,7 +96,10 @@ impl Gathering {
 }
 
 /// Returns the newest catalogue, or a state with nothing but the cluster's id if there is none.
-pub(super) async fn gather(listener: TcpListener) -> anyhow::Result<MetaState> {
+pub(super) async fn gather(
+    listener: TcpListener,
+    server: super::CatalogueServer,
+) -> anyhow::Result<MetaState> {
     let (gathering, begun) = (Gathering::default(), Instant::now());
     let complete = async {
         while !gathering.is_complete() && begun.elapsed() < LIMIT {
@@ -105,7 +108,7 @@ pub(super) async fn gather(listener: TcpListener) -> anyhow::Result<MetaState> {
     };
     tokio::select! {
         () = complete => {}
-        served = crate::service::catalogues::serve(listener, gathering.clone()) => served?,
+        served = server(listener, gathering.clone()) => served?,
     }
     gathering.finish()
 }

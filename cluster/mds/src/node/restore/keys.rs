@@ -1,7 +1,7 @@
 //! The keys of a restore: where the authority's comes from, and how the restore proves to a closed cluster who it is.
 
 use super::Source;
-use crate::Config;
+use crate::config::Config;
 use crate::ops::hosts::keyring::{self, Keys};
 use crate::state::hosts::Register;
 use anyhow::ensure;
@@ -17,7 +17,7 @@ pub(super) fn read(source: Source, named: Option<&Path>, data_dir: &Path) -> any
     let beside = match source {
         Source::Path(path) if path.is_dir() => Some(path.join(keyring::FILE)),
         Source::Path(path) => Some(path.with_added_extension("key")),
-        Source::Chunkservers => None,
+        Source::Chunkservers(_) => None,
     };
     let mut keys = Keys::new();
     for path in beside.into_iter().chain([data_dir.join(keyring::FILE)]) {

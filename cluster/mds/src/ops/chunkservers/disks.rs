@@ -3,7 +3,7 @@
 //! Called by [`crate::service`]. These operations only mark rows; the schedulers do the work. Must never know: generated types.
 
 use super::Cluster;
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::scheduler::topology::{ServerState, Topology};
 use crate::scheduler::{Limits, View, leaders, leave};
 use crate::state::MetaState;

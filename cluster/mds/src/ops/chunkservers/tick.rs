@@ -3,7 +3,7 @@
 //! Called by [`crate::Mds`] while this server leads. Must never know: generated types.
 
 use super::Cluster;
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::scheduler::memory::Memory;
 use crate::scheduler::topology::ServerState;
 use crate::scheduler::{self, Limits, Operator, View};

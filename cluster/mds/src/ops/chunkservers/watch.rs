@@ -3,12 +3,13 @@
 //! Called by the tick and by [`crate::service`]. Its lock is taken after that of the topology. Must never know: generated types.
 
 use super::Cluster;
+use crate::clock::unix_ms;
+use crate::condition::Condition;
 use crate::metrics::Levels;
-use crate::ops::context::unix_ms;
 use crate::ops::health::changes::{Change, Told};
 use crate::ops::health::survey::{Health, Share, Survey};
 use crate::ops::health::time_left::Goal;
-use crate::ops::health::{Condition, Past, Scene, condition};
+use crate::ops::health::{Past, Scene, condition};
 use crate::ops::hosts::plan::View;
 use crate::scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
 use crate::scheduler::view::server_state;

@@ -2,7 +2,7 @@
 //!
 //! Called by [`crate::ops::chunkservers`] with each tick. `cluster status` shows the current condition, the log its history.
 
-use super::{Condition, Warning, Writes};
+use crate::condition::{Condition, Warning, Writes};
 use std::collections::BTreeSet;
 
 /// The warnings that were logged and still hold: their kinds and subjects.

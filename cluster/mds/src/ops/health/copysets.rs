@@ -2,10 +2,11 @@
 //!
 //! Called by [`super::condition`].
 
+use super::Scene;
 use super::survey::{Health, Survey, Trouble};
 use super::time_left::{Goal, Speeds};
 use super::words::{LINES_MAX, NAMED_MAX, are, have, span};
-use super::{Condition, Scene, Writes};
+use crate::condition::{Condition, Writes};
 use crate::ops::hosts::named;
 use crate::state::MetaState;
 use crate::state::placement::has_enough;

@@ -1,7 +1,7 @@
 //! Warnings of plain text, of certificates, of the authority, and of workers that other hosts can not reach.
 
-use super::Condition;
 use super::words::{LINES_MAX, span};
+use crate::condition::Condition;
 use crate::ops::hosts::named;
 use crate::ops::hosts::plan::View;
 use crate::ops::hosts::reports::outward;

@@ -4,7 +4,8 @@
 
 use super::survey::{Survey, Trouble};
 use super::words::{LINES_MAX, are, have, names, span};
-use super::{Condition, Scene, Writes, is_unspecified};
+use super::{Scene, is_unspecified};
+use crate::condition::{Condition, Writes};
 use crate::scheduler::topology::Unsound;
 use crate::state::record::Chunkserver;
 use spline_types::{ChunkserverId, Level};

@@ -2,8 +2,9 @@
 //!
 //! Called by [`super::condition`]. What gateways report comes first, whatever the chunkservers say of themselves.
 
+use super::Scene;
 use super::words::{LINES_MAX, names, span};
-use super::{Condition, Scene, Writes};
+use crate::condition::{Condition, Writes};
 use crate::ops::session::lease::Leases;
 use crate::scheduler::topology::{Cause, Demotion, GatewayReport, VolumeWait};
 use crate::state::MetaState;

@@ -1,7 +1,7 @@
 //! Warnings about workers, tasks, backups and schedules.
 
 use super::words::LINES_MAX;
-use super::{Condition, Writes};
+use crate::condition::{Condition, Writes};
 use crate::ops::tasks::worker_registry::Crew;
 use crate::state::MetaState;
 use crate::state::task_table::{Agenda, Attempt, RowId, Stage, Task};

@@ -1,4 +1,5 @@
 use super::*;
+use crate::condition::Warning;
 use crate::scheduler::topology::{
     GatewayReport, HealthReport, Heartbeat, ReplicaReport, Unsound, VolumeWait,
 };

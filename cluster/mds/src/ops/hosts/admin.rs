@@ -2,7 +2,8 @@
 
 use super::plan::{Outsider, View};
 use super::{Hosts, internal, log, named, workers};
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::state::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Register, Roles};
 use crate::state::refusal::Refusal;
 use spline_trust::{HostName, Network, Role, Token};

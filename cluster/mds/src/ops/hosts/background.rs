@@ -3,8 +3,9 @@
 
 use super::keyring::{self, Keys};
 use super::{Hosts, internal, log, plan, policy};
-use crate::ops::context::{Context, unix_ms};
-use crate::service::keys::Holder;
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
+use crate::ops::hosts::key_holder::Holder;
 use crate::state::hosts::{HostCommand, Plain, Register};
 use crate::state::members::MemberId;
 use crate::state::refusal::Refusal;

@@ -2,7 +2,8 @@
 
 use super::reports::outward;
 use super::{Hosts, internal, log, policy};
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::state::hosts::{HostCommand, Signing};
 use crate::state::refusal::Refusal;
 use spline_trust::{Authority, Certificate, Generation, Host, HostName, Policy, PublicKey, Token};
@@ -67,7 +68,7 @@ impl Hosts {
         let repeated =
             context.ledger.peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
         if let Some(name) = repeated {
-            crate::ops::audit::note("host", &name);
+            crate::storage::audit::note("host", &name);
             return self.sign(context, name, key, "join");
         }
         // Checked before the log does, so that strangers write nothing.
@@ -79,7 +80,7 @@ impl Hosts {
             tracing::warn!(from = from.map(tracing::field::display), %refusal, "a host may not join");
         })?;
         let signing = signing(&*self.signer(context)?, key);
-        crate::ops::audit::note("host", &name);
+        crate::storage::audit::note("host", &name);
         log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward))).await?;
         self.sign(context, name, key, "join")
     }

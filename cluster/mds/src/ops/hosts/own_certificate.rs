@@ -3,8 +3,9 @@
 use super::certificates::signing;
 use super::reports::{Shown, outward};
 use super::{Certified, Hosts, log, workers};
-use crate::Config;
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::config::Config;
+use crate::ops::context::Context;
 use crate::state::hosts::{HostCommand, Register};
 use anyhow::{Context as _, ensure};
 use spline_trust::{Credentials, DEFAULT_DIR, HostName, Role, Settings, Trust, TrustError};

@@ -2,7 +2,8 @@
 
 use super::reports::{Report, Shown};
 use super::{Hosts, log, policy};
-use crate::ops::context::{Context, unix_ms};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
 use crate::state::hosts::{HostCommand, Issued, Register, Signing};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Who;

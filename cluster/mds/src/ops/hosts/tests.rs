@@ -8,7 +8,7 @@ use super::plan::{self, View};
 use super::policy_sync::{Standing, standing};
 use super::reports::{Process, Report, Reports, Shown};
 use super::{keyring, own_certificate, policy};
-use crate::ops::health::Condition;
+use crate::condition::Condition;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::hosts::{HostCommand, HostRow, Invitation, Plain, Signing};

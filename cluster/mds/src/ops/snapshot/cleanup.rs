@@ -24,7 +24,7 @@ pub(super) type Unheld = BTreeMap<(VolumeId, Epoch), Instant>;
 /// Tidies whenever this server leads, until the task is aborted.
 pub(crate) async fn keep_tidy(terms: Arc<Terms>) {
     loop {
-        tokio::time::sleep(crate::TICK).await;
+        tokio::time::sleep(crate::ops::TICK).await;
         match terms.current().await {
             Ok(term) => term.snapshots.tidy().await,
             Err(_) => terms.metrics.snapshots.set(Tally::default(), 0),

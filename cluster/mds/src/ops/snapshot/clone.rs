@@ -1,7 +1,7 @@
 //! Makes clones of snapshots and of volumes.
 
 use super::{Origin, Reader, Snapshots};
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::ops::volume::{VolumeInfo, check_count, check_name, check_size, no_such_volume};
 use crate::state::MetaState;
 use crate::state::record::Volume;

@@ -5,7 +5,7 @@
 
 use super::cut_coordinator::Turn;
 use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::ops::volume::no_such_volume;
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::state::snapshots::{self as rows, Part, SnapshotCommand, SnapshotId};

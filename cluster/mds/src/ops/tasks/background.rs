@@ -4,8 +4,8 @@
 
 use super::Tasks;
 use super::relay::Question;
-use crate::TICK;
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
+use crate::ops::TICK;
 use crate::ops::leadership::{Term, Terms};
 use crate::state::refusal::Refusal;
 use crate::state::task_table::{Agenda, AgendaCommand, Chore, Ending, RowId, Stage};

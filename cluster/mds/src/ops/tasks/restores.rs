@@ -2,7 +2,7 @@
 
 use super::Tasks;
 use super::relay::{Listed, Question, Reply, random_id};
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::ops::volume::{check_count, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::refusal::{Refusal, RefusalKind};

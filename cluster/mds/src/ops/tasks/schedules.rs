@@ -2,8 +2,8 @@
 
 use super::Tasks;
 use super::relay::{Listed, Question};
+use crate::clock::unix_ms;
 use crate::ops::audit;
-use crate::ops::context::unix_ms;
 use crate::ops::snapshot::Origin;
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;

@@ -3,7 +3,7 @@
 use super::Tasks;
 use super::relay::Question;
 use super::worker_registry::{Stalls, Worker};
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::state::MetaState;
 use crate::state::command::Answer;
 use crate::state::refusal::{Refusal, RefusalKind};

@@ -4,6 +4,7 @@
 //! it stays demoted for a quiet time after the last sign. That time doubles with each relapse, so leaders do not move to and fro.
 
 use crate::config::Config;
+use crate::config::QUIET_MAX;
 use spline_raft::Symptom;
 use spline_types::ChunkserverId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +12,6 @@ use std::time::{Duration, Instant};
 
 /// A disk must be slow in reports that are so far apart: two, at the usual pace.
 const SLOW_FOR: Duration = Duration::from_millis(900);
-/// The longest quiet time. After as long without a demotion, the next one is no relapse.
-pub(crate) const QUIET_MAX: Duration = Duration::from_hours(1);
 /// A disk hangs after `down_after`, but not sooner than this: a healthy one may pause for seconds.
 const HANGS_AFTER_MIN: Duration = Duration::from_secs(5);
 

@@ -1,6 +1,6 @@
 //! The table of audited calls, with the fields that the log keeps. What is not named here, such as a token, never gets there. Pure.
 
-use crate::ops::audit::Details;
+use crate::storage::audit::text::Details;
 use prost::Message;
 use spline_rpc::mds as pb;
 use std::collections::{BTreeMap, HashMap};

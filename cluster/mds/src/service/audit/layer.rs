@@ -3,9 +3,9 @@
 //! Lies between the guard, which names the caller, and the service. The outcome is on record before the caller hears it.
 
 use super::actions::{self, Action};
-use crate::ops::audit::Call;
 use crate::ops::audit::rate_limit::Ration;
 use crate::ops::leadership::Terms;
+use crate::storage::audit::Call;
 use spline_rpc::caller::Who;
 use spline_rpc::rights::{self, Role};
 use std::pin::Pin;
@@ -129,7 +129,13 @@ impl Recorder {
             call.forget();
         }
         let term = self.terms.last().filter(|_| may_log);
-        if !call.end(error.as_ref().map(Status::message), term.as_ref().map(|term| &*term.context)).await {
+        if !crate::ops::audit::end(
+            call,
+            error.as_ref().map(Status::message),
+            term.as_ref().map(|term| &*term.context),
+        )
+        .await
+        {
             self.terms.metrics.unaudited.inc();
         }
     }

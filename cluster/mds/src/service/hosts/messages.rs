@@ -1,6 +1,6 @@
 //! The messages of the service `Hosts`.
 
-use crate::ops::context::unix_ms;
+use crate::clock::unix_ms;
 use crate::ops::hosts::plan::View;
 use crate::ops::hosts::reports::{MEMORY, Process, Report, Reports, SIGHTINGS_MAX, Shown};
 use crate::ops::hosts::{Certified, Invited};

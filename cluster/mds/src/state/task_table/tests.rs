@@ -4,7 +4,7 @@ use super::AgendaCommand::*;
 use super::cleanup::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::tasks::{FAILURES_MAX, HISTORY_MAX};
 use super::*;
-use crate::ops::health::{Condition, Warning};
+use crate::condition::{Condition, Warning};
 use crate::state::command::{Answer, Command, Members, Outcome};
 use crate::state::snapshots::{Cut, Done, Fate, Layer, NewClone, Part, SnapshotCommand, Source, Turns};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};

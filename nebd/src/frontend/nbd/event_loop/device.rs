@@ -3,7 +3,7 @@
 //! Part of the event loop; replaces the listeners. Must not know: how the kernel is told.
 
 use super::{EventLoop, KEEPER};
-use crate::backend::status_file::Kind;
+use crate::config::Kind;
 use crate::frontend::device::Ask;
 use crate::frontend::device::attachment::Answered;
 use crate::frontend::nbd::connection::{Connection, ConnectionId};

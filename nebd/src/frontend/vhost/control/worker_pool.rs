@@ -58,7 +58,7 @@ impl Crew {
         self.hello.identity = Some(identity);
         for member in self.members.iter_mut().filter(|member| !member.joined) {
             member.joined = true;
-            let hello = Hello { instance: crate::random_instance(), ..self.hello.clone() };
+            let hello = Hello { instance: crate::sys::random::random_instance(), ..self.hello.clone() };
             member.tell(Order::Join(Box::new(hello)));
         }
     }

@@ -1,0 +1,36 @@
+//! Names of volumes and snapshots, as people type them.
+
+use crate::mds::MdsClient;
+use crate::ui::output::Output;
+use crate::ui::output::WrongUsage;
+use spline_types::{SnapshotName, VolumeName};
+
+/// The volume that a name means, or whose snapshot it means.
+pub fn volume_of(name: &VolumeName) -> VolumeName {
+    name.snapshot().map_or_else(|| name.clone(), |(volume, _)| volume)
+}
+
+/// Reads `SNAPSHOT` or `VOLUME@SNAPSHOT`, which must belong to the same volume as `name`.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, WrongUsage> {
+    let volume = volume_of(name);
+    match text.split_once('@').unwrap_or(("", text)) {
+        (of, snapshot) if of.is_empty() || of == volume.as_str() => snapshot.parse().map_err(WrongUsage),
+        (_, snapshot) => Err(WrongUsage(format!(
+            "both must belong to one volume, write {volume}@{snapshot}: value={text}"
+        ))),
+    }
+}
+
+/// Says that there are no pools, if a new volume is the first whose name begins like that of one.
+pub(crate) async fn warn_of_pool(client: &MdsClient, name: &VolumeName, output: Output) {
+    let Some((pool, _)) = name.as_str().split_once('/') else { return };
+    // The volume is there, so a failure to list others only repeats the warning.
+    let (next, _) = client.page(pool.to_owned()).await.unwrap_or_default();
+    if next.iter().filter(|volume| volume.name.starts_with(&format!("{pool}/"))).count() < 2 {
+        output
+            .warn(&format!("there are no pools, {pool}/ is only a part of the volume's name: volume={name}"));
+    }
+}

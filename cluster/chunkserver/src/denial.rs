@@ -1,0 +1,26 @@
+//! Why a chunkserver refuses a request. The service decides it, and the metrics count it.
+
+/// Why a request is refused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Denial {
+    /// The request is one of the other role.
+    #[error(
+        "only gateways may read and change chunks, workers may read snapshots and fill clones, and only chunkservers may speak raft"
+    )]
+    WrongRole,
+    /// The sender has no replica of the copyset.
+    #[error(
+        "the sender is not known as a member of the copyset; that is normal for some seconds after a replica has moved"
+    )]
+    ForeignGroup,
+}
+
+impl Denial {
+    /// The label `reason` of the counter.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::WrongRole => "wrong_role",
+            Self::ForeignGroup => "foreign_group",
+        }
+    }
+}

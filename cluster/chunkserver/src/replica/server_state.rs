@@ -1,0 +1,58 @@
+//! What all replicas of a server share: its raft host, its peers, and the memory for requests.
+
+use arc_swap::ArcSwap;
+use spline_raft::{Address, HostId, NodeId, RaftHost};
+use spline_types::{ChunkserverId, Fault, Unavailable};
+use spline_wire::{Caller, Greeting, Identity, Party};
+use std::collections::{HashMap, HashSet};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// State that all copysets of a server share.
+pub struct ServerState {
+    /// The raft host, which knows which peers are connected.
+    pub host: RaftHost,
+    /// Bytes that requests under way may still take, in units of 4 KiB; `bounded`.
+    pub budget: Semaphore,
+    /// Chunkservers that have no room for another chunk, as the metadata server last said.
+    pub full: ArcSwap<HashSet<ChunkserverId>>,
+    /// Addresses and identities of the peers, as the metadata server last said.
+    pub book: ArcSwap<HashMap<HostId, Address>>,
+    /// The identity of this server.
+    pub identity: Identity,
+    /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
+    pub filling: tokio::sync::Mutex<()>,
+    /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and each checkpoint syncs.
+    pub freeing: tokio::sync::Mutex<()>,
+}
+
+impl ServerState {
+    /// Bytes that all requests under way may take together.
+    pub const BUDGET_BYTES: usize = 256 << 20;
+    const UNIT: usize = 4096;
+
+    /// Makes the state of a server without requests. No chunkserver is known to be full.
+    pub fn new(host: RaftHost, identity: Identity) -> Self {
+        Self {
+            host,
+            budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
+            full: ArcSwap::default(),
+            book: ArcSwap::default(),
+            identity,
+            filling: tokio::sync::Mutex::default(),
+            freeing: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns a caller for the chunkserver that has a replica; `None` if its address is not known.
+    pub fn caller(&self, replica: NodeId) -> Option<Caller> {
+        let book = self.book.load();
+        let Address { socket, store } = book.get(&replica.host())?;
+        let to = Party { id: replica.host().0, store: store.clone() };
+        Some(Caller::new(*socket, Greeting { from: self.identity.clone(), to }))
+    }
+
+    pub(super) fn admit(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Fault> {
+        let units = u32::try_from(bytes.div_ceil(Self::UNIT).max(1)).unwrap_or(u32::MAX);
+        self.budget.try_acquire_many(units).map_err(|_| Fault::Unavailable(Unavailable::Overloaded))
+    }
+}
