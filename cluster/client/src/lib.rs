@@ -12,15 +12,17 @@
 //! Modules in the order of a request: [`client`] (opens sessions) → [`volume`] (one session; sends each span until it is answered) →
 //! `route` (which chunkserver) → `attempt` (fence tag) → `transport` → `retry` (judges the outcome). [`fencing`] shuts older sessions out,
 //! before the first span or in the background. [`meta`] has the types for calls to the metadata server, `metrics` counts.
-//! `testimony` keeps what restored metadata must be told. `waits` shows a caller which copysets hold it up.
+//! `recovery_report` keeps what restored metadata must be told. `waits` shows a caller which copysets hold it up.
 //!
 //! `eras` cuts a session, `layers` reads through to what lies below a clone. [`snapshot`], [`flatten`] and [`writer`] serve the worker
-//! and the command line too; `renewing` keeps their leases. [`waiter`] reads a volume whose session another gateway has.
+//! and the command line too; `renewal` keeps their leases. [`waiter`] reads a volume whose session another gateway has.
 
 pub mod client;
 pub mod fencing;
 pub mod flatten;
 pub mod meta;
+mod recovery_report;
+mod renewal;
 pub mod snapshot;
 pub mod volume;
 pub mod waiter;
@@ -30,10 +32,8 @@ mod attempt;
 mod eras;
 mod layers;
 mod metrics;
-mod renewing;
 mod retry;
 mod route;
-mod testimony;
 mod transport;
 mod waits;
 

@@ -6,7 +6,7 @@
 use crate::client::ClusterClient;
 use crate::layers::{Layer, Look, copysets_of};
 use crate::meta::{MetaError, WhichSnapshot};
-use crate::renewing::{Renewing, renewal_period};
+use crate::renewal::{Renewing, renewal_period};
 use crate::transport::{Network, Transport};
 use crate::volume::{Aim, Session, Span, SpanAnswer};
 use bytes::Bytes;

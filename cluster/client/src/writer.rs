@@ -5,7 +5,7 @@
 use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
 use crate::meta::{MetaError, OpenOptions};
-use crate::renewing::{Renewing, renewal_period};
+use crate::renewal::{Renewing, renewal_period};
 use crate::volume::{Span, VolumeClient};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};

@@ -1,6 +1,6 @@
 //! When the groups of a host make checkpoints, and how much of their logs they purge.
 //!
-//! Called by `pulse` all the time, by `host` at a shutdown, and by `group` for a user that needs disk space. `bounded`: what is
+//! Called by `ticker` all the time, by `host` at a shutdown, and by `group` for a user that needs disk space. `bounded`: what is
 //! kept for the receivers of snapshots has a limit for each group, and one for the whole log.
 
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use crate::command::NodeId;
 use crate::error::RaftError;
 use crate::host::{CAUGHT_UP_ENTRIES, HostState};
 use crate::member::Member;
-use crate::pulse::poke;
+use crate::ticker::poke;
 use crate::types::LogId;
 
 /// Checkpoints that are made at once. Each syncs many files.
@@ -190,7 +190,7 @@ mod tests {
     use crate::command::{GroupId, HostId, LogCommand};
     use crate::group::Role;
     use crate::host::{RaftConfig, RaftHost};
-    use crate::pulse::tests::{Nothing, until};
+    use crate::ticker::tests::{Nothing, until};
 
     /// The state machine answers a write, and the core publishes only afterwards that it is applied. Here the core stands still meanwhile.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

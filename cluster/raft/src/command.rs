@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::annex::Apart;
+use crate::blob_store::Apart;
 
 /// One process with a log of its own: a chunkserver's id, or the metadata server's number. It has at most one
 /// replica of a group.

@@ -16,8 +16,8 @@ use crate::command::{HostId, NodeId};
 use crate::health::{PeerHealth, Suspicion, Symptom, judge};
 use crate::host::{CAUGHT_UP_ENTRIES, HostState};
 use crate::member::Member;
-use crate::network::beats;
-use crate::pulse::{rank, voter_hosts};
+use crate::network::heartbeats;
+use crate::ticker::{rank, voter_hosts};
 
 /// How often the host looks at itself. Nothing is sent unless it suspects something.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -53,7 +53,7 @@ fn suspicion(host: &HostState) -> Suspicion {
 
 /// Asks anew, because what the peers said a moment ago may be from before a stall that they share.
 async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
-    let ask = |id| async move { Some((id, beats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
+    let ask = |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
     join_all(voter_hosts(host, &host.members()).into_iter().map(ask)).await.into_iter().flatten().collect()
 }
 

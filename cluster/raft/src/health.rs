@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::clock::Moment;
 use crate::command::{HostId, NodeId};
-use crate::pulse::is_majority;
+use crate::ticker::is_majority;
 
 /// A symptom counts for so long after it was last seen. Heartbeats to the metadata server then do not miss it.
 const SYMPTOM_FOR: Duration = Duration::from_secs(3);

@@ -19,7 +19,7 @@ use spline_wire::{Frame, FrameSender, Identity};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::annex::Annex;
+use crate::blob_store::Annex;
 use crate::checkpoints::{Purge, checkpoint};
 use crate::clock::Moment;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
@@ -34,15 +34,15 @@ use crate::metrics::Metrics;
 use crate::network::acks::Acks;
 use crate::network::intake::Intake;
 use crate::network::peers::{Address, Peers};
-use crate::network::{Factory, beats, receive};
+use crate::network::{Factory, heartbeats, receive};
 use crate::places::{self, Places};
 use crate::promise::{Lease, Promise};
-use crate::pulse;
 use crate::replica::Replica;
 use crate::rounds::Flight;
 use crate::snapshot::{Receivers, Throttle};
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;
+use crate::ticker;
 use crate::types::TypeConfig;
 use crate::wal::{LogRoom, Wal, WalConfig, WalDone};
 
@@ -341,7 +341,7 @@ impl RaftHost {
             members: RwLock::default(),
             changing: tokio::sync::Mutex::new(()),
         });
-        state.runtime.spawn(pulse::run(Arc::downgrade(&state)));
+        state.runtime.spawn(ticker::run(Arc::downgrade(&state)));
         state.runtime.spawn(handover::run(Arc::downgrade(&state)));
         Ok(RaftHost(state))
     }
@@ -458,7 +458,7 @@ impl RaftHost {
             Ok((_, Request::Beats(beats, lease))) => {
                 self.0.health.note_call(Moment::now());
                 let find = |group| self.0.member(group).filter(|_| may_speak(group));
-                let reply = beats::receive(find, &beats, lease, self.0.health());
+                let reply = heartbeats::receive(find, &beats, lease, self.0.health());
                 // A full queue means that the peer does not read. It then gets no promise.
                 let _ = replies.try_send(reply.into_frame(number, replies.level()));
             }

@@ -8,17 +8,18 @@
 //! openraft → `log_store` → [`wal`] here, and `network` to the followers → openraft → [`state_machine`] → `group` again,
 //! with the answer. `replica` describes where openraft is entered and where it calls back.
 //!
-//! [`host`] owns them all. `pulse` is their clock, `promise` what followers have promised their leader; both read `clock`.
+//! [`host`] owns them all. `ticker` is their clock, `promise` what followers have promised their leader; both read `clock`.
 //! `handover` gives up leaderships if the host's `health` is bad.
-//! `checkpoints` keeps logs short. `snapshot` copies whole states. [`annex`] is where the log leaves large data to the user.
+//! `checkpoints` keeps logs short. `snapshot` copies whole states. [`blob_store`] is where the log leaves large data to the user.
 //! `codec` has the encodings, `types` openraft's parameters. [`command`] and [`error`] are the vocabulary.
 
-pub mod annex;
+pub mod blob_store;
 pub mod command;
 pub mod error;
 pub mod group;
 pub mod host;
 pub mod state_machine;
+mod ticker;
 pub mod wal;
 
 mod bundle;
@@ -33,13 +34,12 @@ mod metrics;
 mod network;
 mod places;
 mod promise;
-mod pulse;
 mod replica;
 mod rounds;
 mod snapshot;
 mod types;
 
-pub use annex::{Annex, Apart, Bulk};
+pub use blob_store::{Annex, Apart, Bulk};
 pub use command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupStatus, Progress, ReadLease, Role};

@@ -1,6 +1,6 @@
 //! One replica as this host keeps it: the running openraft instance, its log, and its promise to the leader.
 //!
-//! Used by `host`, `pulse`, `network::receive`, `group`. Votes pass through here, so that the [`Promise`] to
+//! Used by `host`, `ticker`, `network::receive`, `group`. Votes pass through here, so that the [`Promise`] to
 //! the leader is kept. A leader that still hears from a majority withholds its own vote too.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

@@ -1,13 +1,13 @@
 //! The peers as openraft sees them: one client per group and peer. All clients of a peer share one connection.
 //!
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the connections,
-//! [`presence`] knows which peers are lost, [`stream`] sends the pipelined appends, [`beats`] the heartbeats,
+//! [`presence`] knows which peers are lost, [`stream`] sends the pipelined appends, [`heartbeats`] the heartbeats,
 //! `crate::snapshot` whole states. [`receive`] handles the requests that arrive. `bounded`: a stream has at
 //! most [`stream::WINDOW_MESSAGES`] unanswered messages, [`intake`] limits what is accepted from peers, and a
 //! silent connection is cut.
 
 pub(crate) mod acks;
-pub(crate) mod beats;
+pub(crate) mod heartbeats;
 pub(crate) mod intake;
 mod loss;
 pub(crate) mod peers;

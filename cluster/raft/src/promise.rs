@@ -1,10 +1,10 @@
 //! What a replica has promised its leader: after it has heard from the leader, it votes for no other node until
 //! the lease ends.
 //!
-//! Used by `member` (votes), `pulse` (own campaigns), `network::receive` (appends) and `network::beats`
+//! Used by `member` (votes), `ticker` (own campaigns), `network::receive` (appends) and `network::heartbeats`
 //! (heartbeats). Leaders read under this promise, so it must hold in whatever order events happen. openraft
 //! keeps such a promise too, but only for messages that pass through its core, which heartbeats do not (see
-//! `network::beats`).
+//! `network::heartbeats`).
 //!
 //! From the moment a heartbeat is accepted until its lease ends, no vote for another candidate or for this node
 //! itself may become durable. A heartbeat is therefore accepted only if all of this holds under one lock:
@@ -21,7 +21,7 @@
 //! promise, so it is not acknowledged.
 //!
 //! Each message of a leader says which [`Lease`] it relies on. Half of the lease is enough for this build, so a leader whose
-//! process has died can be replaced after that time. A leader that is only silent gets the whole time (see `pulse`). The core's
+//! process has died can be replaced after that time. A leader that is only silent gets the whole time (see `ticker`). The core's
 //! own lease is the half. It can not protect a whole one, so an append that asks for that is not acknowledged if any vote or
 //! campaign may have followed it in the core.
 //!

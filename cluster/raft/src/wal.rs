@@ -4,7 +4,7 @@
 //! Called by the log store of each group. Must not know: raft terms, the meaning of votes and commands.
 //!
 //! The modules in the order in which a record passes them: `gate` (admits it before it is proposed, which matters on a full
-//! disk) → the handle below → `state` (readable from here on) → `lobby` (an [`Annex`] stores its large data) → `queue` →
+//! disk) → the handle below → `state` (readable from here on) → `pending_blobs` (an [`Annex`] stores its large data) → `queue` →
 //! `committer` → [`format`] → [`disk`]. `preparer` keeps segments ready. `reader` reads entries that are no longer in the
 //! cache. `recovery` rebuilds the state from the files. `room` tells other users of the disk what the log
 //! needs.
@@ -18,8 +18,8 @@ pub mod disk;
 pub mod format;
 mod gate;
 mod group;
-mod lobby;
 mod metrics;
+mod pending_blobs;
 mod preparer;
 mod queue;
 mod reader;
@@ -44,7 +44,7 @@ use prometheus_client::registry::Registry;
 use spline_disk::{DiskQueue, Engine, IoThread};
 use tokio::runtime::Handle;
 
-use crate::annex::{Annex, Apart};
+use crate::blob_store::{Annex, Apart};
 use crate::command::GroupId;
 pub use config::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
 pub use gate::Admitted;
@@ -133,8 +133,8 @@ impl Wal {
         shared.lock().groups.values().for_each(|group| group.view.claim(&*annex));
         // There is one annex for the log's whole life.
         if shared.annex.set(annex.clone()).is_ok() {
-            for _ in 0..lobby::TASKS {
-                self.open.queue.runtime().spawn(lobby::run(shared.clone(), annex.clone()));
+            for _ in 0..pending_blobs::TASKS {
+                self.open.queue.runtime().spawn(pending_blobs::run(shared.clone(), annex.clone()));
             }
         }
     }

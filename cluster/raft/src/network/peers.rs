@@ -1,6 +1,6 @@
 //! One connection per peer, shared by all groups. It is made when it is needed, and again after it breaks.
 //!
-//! Used by `network` (connections), `pulse` (which peers are up, cutting silent connections) and `host`
+//! Used by `network` (connections), `ticker` (which peers are up, cutting silent connections) and `host`
 //! (addresses). Must never know what a message means.
 
 use std::collections::HashMap;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use spline_types::{Level, Versions};
 
 use super::config::WalEntry;
-use crate::annex::Apart;
+use crate::blob_store::Apart;
 use crate::command::{GroupId, LogCommand};
 use spline_disk::AlignedBuffer;
 

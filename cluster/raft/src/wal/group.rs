@@ -9,7 +9,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::config::{GroupLog, WalEntry};
-use crate::annex::{Annex, Apart};
+use crate::blob_store::{Annex, Apart};
 
 /// Memory that a cached entry takes in addition to its bytes.
 const SLOT_COST: u64 = 128;

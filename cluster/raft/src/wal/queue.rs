@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::config::WalDone;
 use super::format::{BATCH_HEADER, Record, SECTOR};
-use crate::annex::Apart;
+use crate::blob_store::Apart;
 use crate::command::{GroupId, LogCommand};
 
 /// Most records that one pick checks while the disk is full.

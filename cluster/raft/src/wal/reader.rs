@@ -9,7 +9,7 @@ use super::format::{RawRecord, Record, SECTOR};
 use super::group::Location;
 use super::segments::Segment;
 use super::state::Found;
-use crate::annex::Apart;
+use crate::blob_store::Apart;
 use crate::command::GroupId;
 use spline_disk::AlignedBuffer;
 

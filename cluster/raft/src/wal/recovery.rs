@@ -22,7 +22,7 @@ use super::format::{
 };
 use super::group::{Group, Location, Slot};
 use super::segments::{Segment, Segments, file_number};
-use crate::annex::Apart;
+use crate::blob_store::Apart;
 use crate::command::GroupId;
 use spline_disk::AlignedBuffer;
 

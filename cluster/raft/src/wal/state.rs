@@ -19,11 +19,11 @@ use super::config::{WalConfig, WalDone, WalEntry};
 use super::format::{Record, entry_length};
 use super::gate::Gate;
 use super::group::{Dropped, Group, Location, Slot, cost};
-use super::lobby::Lobby;
 use super::metrics::Metrics;
+use super::pending_blobs::Lobby;
 use super::queue::{Op, Queue};
 use super::segments::{Segment, Segments};
-use crate::annex::{Annex, Apart};
+use crate::blob_store::{Annex, Apart};
 use crate::command::GroupId;
 
 /// State shared by the handles, the committer and the preparer.

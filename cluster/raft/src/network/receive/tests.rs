@@ -11,7 +11,7 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::command::{GroupId, HostId, NodeId};
 use crate::host::{RaftConfig, RaftHost};
-use crate::pulse::tests::Nothing;
+use crate::ticker::tests::Nothing;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::queue::Op;
 use super::state::Shared;
-use crate::annex::Annex;
+use crate::blob_store::Annex;
 use crate::command::{GroupId, LogCommand};
 
 /// Tasks that store data.

@@ -26,7 +26,7 @@ use crate::codec::message::{Beat, To};
 use crate::command::{GroupId, HostId, NodeId};
 use crate::host::HostState;
 use crate::member::Member;
-use crate::network::beats::{self, Led};
+use crate::network::heartbeats::{self, Led};
 
 /// How often a group without a leader is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -111,7 +111,7 @@ impl Clock {
             }
         }
         for (peer, led) in followers {
-            tokio::spawn(beats::send(host.peers.peer(peer), led, host.timing.lease));
+            tokio::spawn(heartbeats::send(host.peers.peer(peer), led, host.timing.lease));
         }
         if now >= self.next_greeting {
             self.next_greeting = now + GREET_EVERY;
@@ -134,7 +134,7 @@ impl Clock {
 /// reach. For example, a leader may be heard although clients could not reach it.
 fn greet_peers(host: &HostState, members: &[Arc<Member>]) {
     for peer in voter_hosts(host, members) {
-        tokio::spawn(beats::greet(host.peers.peer(peer), GREET_EVERY));
+        tokio::spawn(heartbeats::greet(host.peers.peer(peer), GREET_EVERY));
     }
     host.metrics.peers_lost.set(host.peers.lost().len() as i64);
 }

@@ -1,6 +1,6 @@
 //! Heartbeats: one message per peer for all groups that are led here. The peer answers without waking a group.
 //!
-//! `pulse` calls [`send`], `host` calls [`receive`]. openraft's own heartbeats cost a message, an answer and
+//! `ticker` calls [`send`], `host` calls [`receive`]. openraft's own heartbeats cost a message, an answer and
 //! several wake-ups per group and peer, so a hundred idle groups would keep a core busy. A group still uses
 //! them if its follower refuses a heartbeat of this kind: the follower has just started, lags behind, votes,
 //! campaigns, or knows another leader.
@@ -18,7 +18,7 @@ use crate::command::GroupId;
 use crate::health::PeerHealth;
 use crate::member::Member;
 use crate::promise::Lease;
-use crate::pulse::poke;
+use crate::ticker::poke;
 use crate::types::LeaderId;
 
 /// A follower that refuses a heartbeat but accepted something this recently needs none from openraft. It only
