@@ -158,7 +158,7 @@ pub struct ChunkserverScrub {
     pub unread_bytes: u64,
     /// Damaged blocks that were found.
     pub damaged_blocks: u64,
-    /// Those of them that were mended.
+    /// Those of them that were repaired.
     pub mended_blocks: u64,
     /// Replicas with other data than the leader's, which is here.
     pub differing_chunks: u64,

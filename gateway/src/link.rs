@@ -122,9 +122,9 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
     info!(%volume, read_only = greeted.facts.read_only, ring = membership.has_ring(), "link is open");
     links.metrics.links.inc();
     let parted = match greeted.carrier {
-        Carrier::Ring(ring, bell) => {
+        Carrier::Ring(ring, doorbell) => {
             let control = control::Control::new(stream);
-            let link = ring::RingLink::new(control, *ring, bell, greeted.facts, &session, &links);
+            let link = ring::RingLink::new(control, *ring, doorbell, greeted.facts, &session, &links);
             serve_ring(link, membership, socket, &links).await
         }
         Carrier::Lent => {
@@ -160,8 +160,9 @@ pub(crate) fn resume(
         let make = || {
             let stream = UnixStream::from_std(stream)?;
             let control = control::Control::resuming(stream, frozen.partial, frozen.fds);
-            let (ring, bell) = GatewayRing::adopt(frozen.ring, frozen.position).map_err(io::Error::other)?;
-            let link = ring::RingLink::new(control, ring, bell, facts, &session, &links)?
+            let (ring, doorbell) =
+                GatewayRing::adopt(frozen.ring, frozen.position).map_err(io::Error::other)?;
+            let link = ring::RingLink::new(control, ring, doorbell, facts, &session, &links)?
                 .resuming(frozen.regions)?;
             // The receiver may be gone.
             let _ = begun.send(frozen.stopped.elapsed());

@@ -247,7 +247,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a, kind: damaged}
             exp_annotations:
-              summary: "A check has found damaged data that it could not mend"
+              summary: "A check has found damaged data that it could not repair"
               runbook: monitoring.md#splinedatadamaged
 
   - interval: 1m

@@ -134,7 +134,7 @@ groups:
         expr: max by (cluster, kind) (spline_warning{kind=~"damaged|differing"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "A check has found {{ $labels.kind }} data that it could not mend"
+          summary: "A check has found {{ $labels.kind }} data that it could not repair"
           runbook: monitoring.md#splinedatadamaged
 
       - alert: SplineChunkserverDown

@@ -426,7 +426,7 @@ fn default_threads(queues: u16) -> u16 {
 }
 
 /// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of no use any more once another host has
-/// written the volume, or another volume has its name. So each nebd tells the keeper, and learns it from the keeper when it starts.
+/// written the volume, or another volume has its name. So each nebd tells the supervisor, and learns it from the supervisor when it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Known {
     /// The session's epoch.

@@ -13,7 +13,7 @@ use crate::config::{Checked, CheckedNbd};
 use crate::frontend::nbd::budget::Budget;
 use crate::frontend::nbd::event_loop::{EventLoop, Setup};
 use crate::frontend::nbd::volume::{Volume, area_for};
-use crate::frontend::resources::{Doors, NbdDoors};
+use crate::frontend::resources::{NbdResources, Resources};
 use crate::metrics::Families;
 use crate::sys::random::random_instance;
 use anyhow::{Context, anyhow};
@@ -105,9 +105,9 @@ impl Nebd {
     ///
     /// # Errors
     /// If there are no descriptors or threads left.
-    pub fn spawn(export: &Checked, doors: Doors, families: &Families) -> anyhow::Result<Vec<Self>> {
+    pub fn spawn(export: &Checked, resources: Resources, families: &Families) -> anyhow::Result<Vec<Self>> {
         let mut running = Vec::new();
-        if let (Some(nbd), Some(doors)) = (&export.nbd, doors.nbd) {
+        if let (Some(nbd), Some(resources)) = (&export.nbd, resources.nbd) {
             if export.nbd_is_read_only() && !export.read_only {
                 tracing::warn!(
                     volume = %export.volume,
@@ -115,10 +115,10 @@ impl Nebd {
                      and clients coordinate their writes, as a cluster file system does"
                 );
             }
-            running.push(Self::spawn_nbd(export.clone(), nbd.clone(), doors, families)?);
+            running.push(Self::spawn_nbd(export.clone(), nbd.clone(), resources, families)?);
         }
-        if let (Some(device), Some(doors)) = (&export.vhost, doors.vhost) {
-            running.push(vhost::spawn(export, device.clone(), doors, families)?);
+        if let (Some(device), Some(resources)) = (&export.vhost, resources.vhost) {
+            running.push(vhost::spawn(export, device.clone(), resources, families)?);
         }
         Ok(running)
     }
@@ -126,7 +126,7 @@ impl Nebd {
     fn spawn_nbd(
         export: Checked,
         nbd: CheckedNbd,
-        doors: NbdDoors,
+        resources: NbdResources,
         families: &Families,
     ) -> anyhow::Result<Self> {
         let stop = Stopper::new()?;
@@ -138,7 +138,8 @@ impl Nebd {
             let now = Instant::now();
             let mut hello = export.hello();
             hello.features |= FEATURE_RING;
-            let link = Link::new(export.gateway_socket.clone(), hello, now).sharing(doors.takeover.clone());
+            let link =
+                Link::new(export.gateway_socket.clone(), hello, now).sharing(resources.takeover.clone());
             let volume = Volume {
                 export: export.shown(),
                 // No limit for data is set here: the budget hands out the memory for it.
@@ -149,7 +150,8 @@ impl Nebd {
                 metrics,
                 now,
             };
-            let setup = Setup { config: export, nbd, doors, link, volume, stop: must_stop, serving: tell };
+            let setup =
+                Setup { config: export, nbd, resources, link, volume, stop: must_stop, serving: tell };
             EventLoop::new(setup)?.run()
         })?;
         Ok(Self { stop, thread: Some(thread), serving })

@@ -7,10 +7,10 @@ use spline_nebd::Config;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::device::supervisor;
-use spline_nebd::frontend::resources::Doors;
+use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_nebd::sandbox::confine::{self, Reach};
-use spline_nebd::sandbox::notify::Herald;
+use spline_nebd::sandbox::notify::Notifier;
 use spline_nebd::sandbox::porter;
 use spline_nebd::sandbox::porter::event_loop::Orders;
 use spline_nebd::sandbox::porter::grant::Grant;
@@ -55,7 +55,7 @@ struct Flags {
     /// Keep access to files, programs and the whole kernel interface; for debugging only
     #[arg(long)]
     no_confine: bool,
-    /// Standard input leads to the keeper of the block device; the value is what the kernel knows of the volume, as JSON, or empty
+    /// Standard input leads to the supervisor of the block device; the value is what the kernel knows of the volume, as JSON, or empty
     #[arg(long, hide = true)]
     kept: Option<String>,
     #[command(flatten)]
@@ -205,19 +205,19 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let porter = config.confine.then(|| unsafe { porter::process::start(orders, config.user.as_deref()) });
     let mut porter = porter.transpose().context("start nebd's porter")?;
     let stop = Stop::install()?;
-    let mut doors = exports.iter().map(Doors::take).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut resources = exports.iter().map(Resources::take).collect::<anyhow::Result<Vec<_>>>()?;
     let metrics_listen = config.metrics_listen.map(listen_for_scrapers).transpose()?;
     if let Some(listener) = &metrics_listen {
         let address = listener.local_addr().context("address of the metrics")?;
-        doors.iter_mut().for_each(|doors| doors.tell_metrics(address));
+        resources.iter_mut().for_each(|resources| resources.tell_metrics(address));
     }
     let pid_file = flags.common.prepare_pid_file()?;
     // SAFETY: no other thread was started yet.
-    let herald = unsafe { Herald::new(pid_file) };
+    let notifier = unsafe { Notifier::new(pid_file) };
     // From here on this process can reach only what it already has. No other thread was started before, so every thread is confined.
     let reach = Reach {
-        removed: doors.iter().flat_map(Doors::files).map(Path::to_owned).collect(),
-        renamed: herald.pid_file.clone(),
+        removed: resources.iter().flat_map(Resources::files).map(Path::to_owned).collect(),
+        renamed: notifier.pid_file.clone(),
     };
     if let Some(porter) = &mut porter {
         porter.brief(&reach).context("start nebd's porter")?;
@@ -227,8 +227,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     confinement.register(&mut registry);
     let families = Families::new(&mut registry);
     let mut running = Vec::new();
-    for (export, doors) in exports.iter().zip(doors) {
-        let parts = Nebd::spawn(export, doors, &families)?;
+    for (export, resources) in exports.iter().zip(resources) {
+        let parts = Nebd::spawn(export, resources, &families)?;
         running.extend(parts.into_iter().map(|part| (export.volume.clone(), part)));
     }
     let _metrics = metrics_listen.map(|listener| metrics::serve_on(listener, registry)).transpose()?;
@@ -245,7 +245,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         waiter.spawn(move || follow(&volume, nebd, &tell))?;
     }
     drop(tell);
-    tend(&events, parts, herald)
+    tend(&events, parts, notifier)
 }
 
 fn listen_for_scrapers(address: SocketAddr) -> anyhow::Result<TcpListener> {
@@ -273,7 +273,7 @@ fn follow(volume: &VolumeName, mut nebd: Nebd, tell: &Sender<(VolumeName, Event)
 /// # Errors
 /// Why the last export ended, unless it was stopped. The failure of any other export is only logged, so that the remaining guests keep
 /// their disks.
-fn tend(events: &Receiver<(VolumeName, Event)>, parts: usize, mut herald: Herald) -> anyhow::Result<()> {
+fn tend(events: &Receiver<(VolumeName, Event)>, parts: usize, mut notifier: Notifier) -> anyhow::Result<()> {
     let mut undecided = parts;
     let mut alive = parts;
     let mut serving = Vec::new();
@@ -296,7 +296,7 @@ fn tend(events: &Receiver<(VolumeName, Event)>, parts: usize, mut herald: Herald
             }
         }
         if undecided == 0 && alive > 0 {
-            herald.announce(&serving.join(", "))?;
+            notifier.announce(&serving.join(", "))?;
         }
     }
     last

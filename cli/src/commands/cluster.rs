@@ -74,9 +74,10 @@ pub enum ClusterCommand {
     /// Commands that close and open the cluster.
     #[command(flatten)]
     Access(crate::commands::cluster::access::Command),
-    /// Check all disks: read every block, compare the replicas, and mend what is damaged. The chunkservers also do that all the time, slowly
+    /// Check all disks: read every block, compare the replicas, and repair what is damaged. The chunkservers also do that all the time,
+    /// slowly
     #[command(
-        after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was mended\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
+        after_help = "Examples:\n  spline cluster scrub\n  spline cluster scrub disk0 --rate 50M\n  spline cluster scrub --status\n\nExit status:\n  0  all data is sound, or was repaired\n  1  damage remains, or a chunkserver was not checked; or the command failed\n  2  wrong usage"
     )]
     Scrub(scrub::ScrubFlags),
     /// Change settings of the cluster, or show them. They have the keys of mds.toml, and win over that file on every metadata server

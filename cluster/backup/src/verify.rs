@@ -86,8 +86,8 @@ impl Store {
         shelf.check_medium(medium).await?;
 
         let is_intact = |key: &&Object| inventory.names(key) && !archived.contains(key);
-        let mended = survey.damaged.difference(&bad).filter(is_intact).copied().collect();
-        match each(mended, |key| shelf.remove(Key::Damaged(key))).await {
+        let repaired = survey.damaged.difference(&bad).filter(is_intact).copied().collect();
+        match each(repaired, |key| shelf.remove(Key::Damaged(key))).await {
             Ok(_) | Err(Error::ReadOnly(_)) => (),
             Err(error) => return Err(error),
         }

@@ -36,7 +36,7 @@ use replica::registry::{Copysets, are_there};
 use replica::scrub::Scrub;
 use replica::server_state::ServerState;
 use service::Service;
-use service::rejected_peers::Strangers;
+use service::rejected_peers::RejectedPeers;
 use spline_disk::{DiskQueue, Engine, IoThread, Probe};
 use spline_raft::wal::WalError;
 use spline_raft::{LogRoom, RaftConfig, RaftError, RaftHost, WalConfig};
@@ -131,7 +131,7 @@ impl Chunkserver {
         trust.register(registry);
         let follow = hosts::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
         tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
-        let strangers = Arc::<Strangers>::default();
+        let strangers = Arc::<RejectedPeers>::default();
         let service = Service {
             copysets: Arc::clone(&copysets),
             metrics: Arc::clone(&metrics),
@@ -153,7 +153,7 @@ impl Chunkserver {
         }
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
         tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
-        let witness = control::recovery::Witness {
+        let witness = control::recovery::RecoveryReporter {
             mds: control::recovery::transport::Mds::new(
                 &mds.leader(),
                 &server.identity,

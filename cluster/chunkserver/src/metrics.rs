@@ -59,7 +59,7 @@ pub struct Metrics {
     /// Chunks in which scrubbing has found other data on another replica.
     pub differing: Counter,
     /// Damaged blocks that were restored from a peer.
-    pub mended: Counter,
+    pub repaired: Counter,
     /// Chunks of which parts were missing at a start.
     pub lost_chunks: Counter,
     /// Logged commands that the fence refused.
@@ -107,7 +107,7 @@ impl Metrics {
             checksum_errors: Counter::default(),
             scrubbed: Counter::default(),
             differing: Counter::default(),
-            mended: Counter::default(),
+            repaired: Counter::default(),
             lost_chunks: Counter::default(),
             fenced: Counter::default(),
             seals: Counter::default(),
@@ -143,7 +143,7 @@ impl Metrics {
         registry.register("checksum_errors", "damaged blocks found", m.checksum_errors.clone());
         registry.register("scrubbed_bytes", "bytes checked by scrubbing", m.scrubbed.clone());
         registry.register("differing_chunks", "chunks that differ between replicas", m.differing.clone());
-        registry.register("blocks_mended", "damaged blocks written again from a peer", m.mended.clone());
+        registry.register("blocks_mended", "damaged blocks written again from a peer", m.repaired.clone());
         registry.register("lost_chunks", "chunks with parts missing at a start", m.lost_chunks.clone());
         registry.register("fenced", "logged commands refused by the fence", m.fenced.clone());
         registry.register("seals", "snapshots sealed for their first read", m.seals.clone());

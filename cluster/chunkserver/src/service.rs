@@ -14,7 +14,7 @@ use crate::replica::copyset::Outcome;
 use crate::replica::registry::Copysets;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use rejected_peers::Strangers;
+use rejected_peers::RejectedPeers;
 use rights::{ROLES, Rights};
 use spline_process::shortage::Shortage;
 use spline_trust::{Peer, Rate, Stream, Trust};
@@ -52,7 +52,7 @@ pub struct Service {
     /// The identity of this server.
     pub identity: Identity,
     /// Connections that were refused.
-    pub strangers: Arc<Strangers>,
+    pub strangers: Arc<RejectedPeers>,
     /// Says who is at the other end.
     pub trust: Trust,
     /// Limits the log of refused requests.

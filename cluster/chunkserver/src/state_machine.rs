@@ -105,8 +105,8 @@ pub struct Shared {
     replay: Merge,
     /// The index of the last entry that was given to `apply`, or that came with a snapshot.
     pub begun: AtomicU64,
-    /// Held while damaged blocks are mended.
-    pub mending: tokio::sync::Mutex<()>,
+    /// Held while damaged blocks are repaired.
+    pub repairing: tokio::sync::Mutex<()>,
     /// Whether an entry waits for space on a full disk. This replica should then not lead.
     pub starved: AtomicBool,
     /// Told when maps were removed, whose slots a checkpoint would free.
@@ -148,7 +148,7 @@ impl Shared {
             replay_until: AtomicU64::new(u64::MAX),
             replay,
             begun: AtomicU64::default(),
-            mending: tokio::sync::Mutex::default(),
+            repairing: tokio::sync::Mutex::default(),
             starved: AtomicBool::default(),
             freed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),

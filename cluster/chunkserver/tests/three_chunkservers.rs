@@ -497,7 +497,7 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
     let mut client = Client::new(&addresses);
     let mut expected = vec![0; 3 << 20];
     expected[5000..2_000_000].fill(7);
-    // The log has small writes itself. A replica whose log lacks data is replaced, not mended.
+    // The log has small writes itself. A replica whose log lacks data is replaced, not repaired.
     for at in (5000..2_000_000).step_by(50_000) {
         let length = 50_000.min(2_000_000 - at);
         client.ask(ChunkOp::Write, 1, at, length, &vec![7; length as usize]).await.expect("writes");

@@ -18,19 +18,19 @@ use tokio::sync::Notify;
 
 /// The seqs of one session. Pure.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct SeqTable {
     next: u64,
     /// Attempts that the session still waits for, by copyset. Each list is ascending.
     live: HashMap<CopysetId, VecDeque<u64>>,
 }
 
-impl Default for Ledger {
+impl Default for SeqTable {
     fn default() -> Self {
         Self { next: 1, live: HashMap::new() }
     }
 }
 
-impl Ledger {
+impl SeqTable {
     /// Starts an attempt. Returns its seq and floor.
     pub(crate) fn begin(&mut self, copyset: CopysetId) -> (Seq, Seq) {
         let seq = self.next;
@@ -60,19 +60,19 @@ impl Ledger {
 #[derive(Debug)]
 pub(crate) struct Attempts {
     epoch: Epoch,
-    ledger: Mutex<Ledger>,
+    seq_table: Mutex<SeqTable>,
     /// Notified when an attempt ends, because a floor may have risen.
     ended: Notify,
 }
 
 impl Attempts {
     pub(crate) fn new(epoch: Epoch) -> Self {
-        Self { epoch, ledger: Mutex::default(), ended: Notify::new() }
+        Self { epoch, seq_table: Mutex::default(), ended: Notify::new() }
     }
 
     /// Starts an attempt. It ends when the returned guard is dropped.
     pub(crate) fn begin(&self, copyset: CopysetId) -> Attempt<'_> {
-        let (seq, floor) = self.ledger().begin(copyset);
+        let (seq, floor) = self.seq_table().begin(copyset);
         Attempt { attempts: self, copyset, fence: FenceTag { epoch: self.epoch, seq, floor } }
     }
 
@@ -80,8 +80,8 @@ impl Attempts {
     pub(crate) async fn settled(&self, copyset: CopysetId, abandoned: Seq) {
         loop {
             let ended = {
-                let ledger = self.ledger();
-                if ledger.floor(copyset) > abandoned {
+                let seq_table = self.seq_table();
+                if seq_table.floor(copyset) > abandoned {
                     return;
                 }
                 // Created under the lock, so that no notification is missed.
@@ -91,9 +91,9 @@ impl Attempts {
         }
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    fn seq_table(&self) -> MutexGuard<'_, SeqTable> {
         // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seq_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct Attempt<'a> {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.attempts.ledger().end(self.copyset, self.fence.seq);
+        self.attempts.seq_table().end(self.copyset, self.fence.seq);
         self.attempts.ended.notify_waiters();
     }
 }

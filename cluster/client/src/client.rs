@@ -6,7 +6,7 @@ use crate::fencing::{Turns, Unfinished};
 use crate::layers::{Layer, copysets_of};
 use crate::meta::{MetaError, OpenOptions, OpenedSession, Renewal};
 use crate::metrics::Metrics;
-use crate::recovery_report::Testimonies;
+use crate::recovery_report::RecoveryReports;
 use crate::route::Routes;
 use crate::transport::Transport;
 use crate::volume::{Session, VolumeClient};
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Sessions that are described to restored metadata at the same time, so that they share its syncs.
-const TESTIMONIES_AT_ONCE: usize = 32;
+const RECOVERY_REPORTS_AT_ONCE: usize = 32;
 
 /// Settings of a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -78,7 +78,7 @@ struct Shared {
     unfinished: Unfinished,
     turns: Turns,
     waits: Waits,
-    testimonies: Testimonies,
+    recovery_reports: RecoveryReports,
     followers: Arc<Followers<Transport>>,
 }
 
@@ -100,7 +100,7 @@ impl ClusterClient {
                 unfinished,
                 turns,
                 waits: Waits::default(),
-                testimonies: Testimonies::default(),
+                recovery_reports: RecoveryReports::default(),
             }),
         }
     }
@@ -160,17 +160,17 @@ impl ClusterClient {
     /// `Refused`, `Unreachable`, `BadReply`.
     pub async fn renew(&self, gateway: &str, sessions: &[(VolumeId, Epoch)]) -> Result<Renewal, MetaError> {
         let (mut renewal, history) = self.shared.network.mds.renew(gateway, sessions).await?;
-        renewal.sessions.retain(|renewed| self.testimonies().renewed(renewed, history));
+        renewal.sessions.retain(|renewed| self.recovery_reports().renewed(renewed, history));
         stream::iter(sessions.to_vec())
-            .for_each_concurrent(TESTIMONIES_AT_ONCE, |session| self.testify(gateway, session, history))
+            .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| self.testify(gateway, session, history))
             .await;
         Ok(renewal)
     }
 
     /// Describes a session to the metadata of `history`, unless that knows it. After a failure the next renewal tries again.
     async fn testify(&self, gateway: &str, (volume, epoch): (VolumeId, Epoch), history: u64) {
-        let Some(testimony) = self.testimonies().of((volume, epoch)) else { return };
-        let Some(known) = testimony.owed_to(history) else { return };
+        let Some(recovery_report) = self.recovery_reports().of((volume, epoch)) else { return };
+        let Some(known) = recovery_report.owed_to(history) else { return };
         match self.shared.network.mds.testify(gateway, known).await {
             Ok(()) => {
                 tracing::info!(%volume, %epoch, "the metadata was restored, and has been told of this session")
@@ -181,7 +181,7 @@ impl ClusterClient {
                 return tracing::warn!(%volume, %error, "restored metadata can not be told of this session yet");
             }
         }
-        testimony.given_to(history);
+        recovery_report.given_to(history);
     }
 
     /// Closes a session, so that another gateway may open the volume at once.
@@ -247,8 +247,8 @@ impl ClusterClient {
         &self.shared.unfinished
     }
 
-    pub(crate) fn testimonies(&self) -> &Testimonies {
-        &self.shared.testimonies
+    pub(crate) fn recovery_reports(&self) -> &RecoveryReports {
+        &self.shared.recovery_reports
     }
 
     pub(crate) fn turns(&self) -> &Turns {

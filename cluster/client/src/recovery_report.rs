@@ -11,37 +11,38 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// What is known about one session now. It lives as long as the session's data path.
 #[derive(Debug)]
-pub(crate) struct Testimony(Mutex<OpenedSession>, Arc<Eras>);
+pub(crate) struct RecoveryReport(Mutex<OpenedSession>, Arc<Eras>);
 
-/// The testimonies of all sessions.
+/// The recovery reports of all sessions.
 #[derive(Debug, Default)]
-pub(crate) struct Testimonies(Mutex<HashMap<(VolumeId, Epoch), Weak<Testimony>>>);
+pub(crate) struct RecoveryReports(Mutex<HashMap<(VolumeId, Epoch), Weak<RecoveryReport>>>);
 
 // Each change is one assignment, so a poisoned lock is usable.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Testimonies {
-    pub(crate) fn add(&self, opened: &OpenedSession, eras: Arc<Eras>) -> Arc<Testimony> {
-        let (testimony, mut all) = (Arc::new(Testimony(Mutex::new(opened.clone()), eras)), lock(&self.0));
-        all.retain(|_, testimony| testimony.strong_count() > 0);
-        all.insert((opened.volume, opened.epoch), Arc::downgrade(&testimony));
-        testimony
+impl RecoveryReports {
+    pub(crate) fn add(&self, opened: &OpenedSession, eras: Arc<Eras>) -> Arc<RecoveryReport> {
+        let (recovery_report, mut all) =
+            (Arc::new(RecoveryReport(Mutex::new(opened.clone()), eras)), lock(&self.0));
+        all.retain(|_, recovery_report| recovery_report.strong_count() > 0);
+        all.insert((opened.volume, opened.epoch), Arc::downgrade(&recovery_report));
+        recovery_report
     }
 
-    pub(crate) fn of(&self, session: (VolumeId, Epoch)) -> Option<Arc<Testimony>> {
+    pub(crate) fn of(&self, session: (VolumeId, Epoch)) -> Option<Arc<RecoveryReport>> {
         lock(&self.0).get(&session)?.upgrade()
     }
 
     /// Notes the result of a renewal in `history`. Returns false if it must be ignored, because its size and name come from a backup.
     pub(crate) fn renewed(&self, renewed: &RenewedSession, history: u64) -> bool {
-        let (Some(testimony), SessionState::Alive { size, name, limits }) =
+        let (Some(recovery_report), SessionState::Alive { size, name, limits }) =
             (self.of((renewed.volume, renewed.epoch)), &renewed.state)
         else {
             return true;
         };
-        let mut known = lock(&testimony.0);
+        let mut known = lock(&recovery_report.0);
         if known.history >= history {
             known.geometry.size = known.geometry.size.max(*size);
             known.name.clone_from(name);
@@ -51,7 +52,7 @@ impl Testimonies {
     }
 }
 
-impl Testimony {
+impl RecoveryReport {
     pub(crate) fn allocated(&self, index: SegmentIndex, copysets: &Arc<[CopysetId]>) {
         lock(&self.0).segments.insert(index, Arc::clone(copysets));
     }

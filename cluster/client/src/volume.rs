@@ -12,7 +12,7 @@ use crate::layers::covers::Covers;
 use crate::layers::{Layer, is_layered};
 use crate::meta::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
-use crate::recovery_report::Testimony;
+use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::transport::{Network, Transport};
@@ -98,7 +98,7 @@ pub struct VolumeClient {
     pub(crate) volume: VolumeId,
     pub(crate) epoch: Epoch,
     pub(crate) places: Arc<Places>,
-    testimony: Arc<Testimony>,
+    recovery_report: Arc<RecoveryReport>,
     pub(crate) session: Arc<Session<Transport>>,
 }
 
@@ -118,7 +118,7 @@ impl VolumeClient {
         );
         let (volume, epoch, places) = (opened.volume, opened.epoch, Arc::new(Places::new(opened)));
         Self {
-            testimony: cluster.testimonies().add(opened, session.eras.clone()),
+            recovery_report: cluster.recovery_reports().add(opened, session.eras.clone()),
             cluster,
             volume,
             epoch,
@@ -158,7 +158,7 @@ impl VolumeClient {
         let ask = || self.cluster.allocate_segment(self.volume, self.epoch, index);
         let copysets = self.of_metadata(&format!("allocate segment {index}"), ask).await?;
         self.places.add(index, &copysets);
-        self.testimony.allocated(index, &copysets);
+        self.recovery_report.allocated(index, &copysets);
         Ok(copysets)
     }
 

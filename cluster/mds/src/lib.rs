@@ -30,7 +30,7 @@ use futures_util::future::BoxFuture;
 use metrics::Metrics;
 use node::data_dir::Directory;
 use node::members::Members;
-use ops::leadership::Terms;
+use ops::leadership::Leaderships;
 use prometheus_client::registry::Registry;
 use service::Service;
 use spline_process::listening;
@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use storage::log::Ledger;
+use storage::log::MetaLog;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -78,11 +78,11 @@ impl Mds {
         let address = listener.local_addr()?;
         let metrics = Metrics::new(registry);
         let advertised = config.advertise.unwrap_or(address);
-        let Directory { host, group, ledger, identity } =
+        let Directory { host, group, meta_log, identity } =
             node::data_dir::open(&config, advertised, &metrics, registry).await?;
-        tell_without_effect(&ledger, &config);
+        tell_without_effect(&meta_log, &config);
         let people = listening::for_people(&config.admin_socket);
-        let terms = Arc::new(Terms::new(ledger, config, metrics));
+        let terms = Arc::new(Leaderships::new(meta_log, config, metrics));
         let members = Arc::new(Members::new(
             Arc::clone(&terms),
             host.clone(),
@@ -99,7 +99,7 @@ impl Mds {
         hosts.start().await?;
         let missed = members.greet_all(&mut BTreeMap::new()).await;
         if let Some(other) = missed.iter().find(|failure| matches!(failure, Failure::OtherCluster { .. }))
-            && terms.ledger.peek(|state| {
+            && terms.meta_log.peek(|state| {
                 !state.cluster().is_empty() && state.members().is_empty() && state.copyset_count() == 0
             })
         {
@@ -167,12 +167,12 @@ impl Mds {
 }
 
 /// Logs which configured values differ from those of the cluster, and have no effect.
-fn tell_without_effect(ledger: &Ledger, config: &Config) {
-    let Ok(in_effect) = ledger.peek(|state| config.in_effect(state)) else { return };
+fn tell_without_effect(meta_log: &MetaLog, config: &Config) {
+    let Ok(in_effect) = meta_log.peek(|state| config.in_effect(state)) else { return };
     let (cluster, defaults) = (in_effect.settings(), Config::default().settings());
     for (key, configured) in config.settings() {
         if configured != cluster[&key]
-            && (configured != defaults[&key] || ledger.peek(|state| !state.settings().contains_key(&key)))
+            && (configured != defaults[&key] || meta_log.peek(|state| !state.settings().contains_key(&key)))
         {
             tracing::warn!(key, %configured, cluster = %cluster[&key], "configured value has no effect, the cluster has another one: change it with spline cluster set");
         }
@@ -180,12 +180,12 @@ fn tell_without_effect(ledger: &Ledger, config: &Config) {
 }
 
 /// Runs the schedulers whenever this server leads.
-async fn tick(terms: Arc<Terms>) {
+async fn tick(terms: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(TICK).await;
         match terms.current().await {
             Ok(term) => term.cluster.tick().await,
-            Err(_) => terms.metrics.clear(terms.ledger.peek(state::MetaState::level)),
+            Err(_) => terms.metrics.clear(terms.meta_log.peek(state::MetaState::level)),
         }
     }
 }

@@ -24,7 +24,7 @@ mod workers;
 
 use crate::node::members::Members;
 use crate::ops::hosts::Hosts;
-use crate::ops::leadership::{Term, Terms};
+use crate::ops::leadership::{Leadership, Leaderships};
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, Named, Refused};
 use spline_rpc::guard::{Guard, Guarded};
@@ -42,7 +42,7 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Serves all services.
 #[derive(Clone)]
 pub struct Service {
-    terms: Arc<Terms>,
+    terms: Arc<Leaderships>,
     members: Arc<Members>,
     hosts: Arc<Hosts>,
     board: activity::Board,
@@ -50,12 +50,12 @@ pub struct Service {
 
 impl Service {
     /// Serves within the terms of this server.
-    pub fn new(terms: Arc<Terms>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
+    pub fn new(terms: Arc<Leaderships>, members: Arc<Members>, hosts: Arc<Hosts>) -> Self {
         Self { terms, members, hosts, board: activity::Board::default() }
     }
 
     /// The term in which a request is served. If this server does not lead, the answer tells the caller of the others.
-    async fn term(&self) -> Result<Arc<Term>, Status> {
+    async fn term(&self) -> Result<Arc<Leadership>, Status> {
         self.terms.current().await.map_err(|refusal| match refusal.kind {
             RefusalKind::Unavailable => {
                 leader::not_leader(self.members.why_not_leading(), &self.members.addresses())
@@ -149,7 +149,7 @@ struct Layers<'a> {
     id: &'a ClusterId,
     refused: Refused,
     callers: Guard,
-    terms: Arc<Terms>,
+    terms: Arc<Leaderships>,
 }
 
 impl Layers<'_> {

@@ -53,7 +53,7 @@ pub struct MetaState {
     places: replicas::Places,
     register: hosts::Register,
     snapshots: snapshots::Snapshots,
-    agenda: task_table::Agenda,
+    task_table: task_table::TaskTable,
     audit: audit::Log,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     changed: BTreeSet<Key>,
@@ -79,7 +79,7 @@ impl MetaState {
             Command::Hosts(command) => self.change_hosts(command),
             Command::Members(command) => self.change_members(command),
             Command::Snapshots(command) => self.change_snapshots(command),
-            Command::Agenda(command, now_ms) => self.change_agenda(command, *now_ms),
+            Command::TaskTable(command, now_ms) => self.change_task_table(command, *now_ms),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),

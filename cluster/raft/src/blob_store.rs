@@ -1,10 +1,10 @@
 //! Large data of commands that lies outside of the log. The user stores it where it will stay, so it is written only once.
 //!
-//! The log calls [`Annex`] when it writes an entry, and [`Bulk`] when it reads one back. Both are the user's. Must not know:
+//! The log calls [`BlobStore`] when it writes an entry, and [`Blob`] when it reads one back. Both are the user's. Must not know:
 //! where the data lies, what a command means.
 //!
-//! *data_before_record*: a record names bulk only after the bulk is durable, so a torn bulk has no name. As long as the log
-//! has the entry, the bulk must not change: a leader that has just started may have to send an entry that it can not apply
+//! *data_before_record*: a record names a blob only after the blob is durable, so a torn blob has no name. As long as the log
+//! has the entry, the blob must not change: a leader that has just started may have to send an entry that it can not apply
 //! yet. The log's name for it ends when the record that ends the entry is durable. Earlier, a crash could bring the entry
 //! back.
 
@@ -20,24 +20,24 @@ use futures_util::future::BoxFuture;
 use crate::command::LogCommand;
 
 /// Stores the large data of commands.
-pub trait Annex: Send + Sync + 'static {
+pub trait BlobStore: Send + Sync + 'static {
     /// Returns the part of the command's payload that may lie outside of the log; `None` if it is too small. Decides by the
     /// command alone.
-    fn bulk(&self, command: &LogCommand) -> Option<Range<usize>>;
+    fn blob(&self, command: &LogCommand) -> Option<Range<usize>>;
 
     /// Stores these parts of some commands' payloads, and returns when they are durable. Returns `None` for those that must
     /// stay in the log, for example because there is no room. Several calls run at the same time.
     fn place<'a>(
         &'a self,
         parts: &'a [(&LogCommand, Range<usize>)],
-    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>>;
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Blob>>>>;
 
-    /// Finds what a log has named since before the start. `token` is that of [`Bulk::token`].
-    fn claim(&self, token: &[u8]) -> Arc<dyn Bulk>;
+    /// Finds what a log has named since before the start. `token` is that of [`Blob::token`].
+    fn claim(&self, token: &[u8]) -> Arc<dyn Blob>;
 }
 
-/// Stored data. It stays as it is until [`Bulk::end`] was called and nobody holds it any more.
-pub trait Bulk: Any + Send + Sync {
+/// Stored data. It stays as it is until [`Blob::end`] was called and nobody holds it any more.
+pub trait Blob: Any + Send + Sync {
     /// What the log writes to find the data again (at most 64 KiB).
     fn token(&self) -> Bytes;
 
@@ -54,7 +54,7 @@ pub trait Bulk: Any + Send + Sync {
     fn end(&self);
 }
 
-/// Where a command's bulk lies. All copies of a command share it. It is known once the command is durable in this host's log.
+/// Where a command's blob lies. All copies of a command share it. It is known once the command is durable in this host's log.
 #[derive(Clone, Default)]
 pub struct Apart(Option<Arc<Cell>>);
 
@@ -64,7 +64,7 @@ struct Cell {
     /// Read from the log at the start; empty for new entries.
     token: Bytes,
     /// `None` if the payload is in the log after all.
-    bulk: OnceLock<Option<Arc<dyn Bulk>>>,
+    blob: OnceLock<Option<Arc<dyn Blob>>>,
 }
 
 impl Apart {
@@ -78,13 +78,13 @@ impl Apart {
 
     /// A command that was found in the log.
     pub(crate) fn found(range: Range<usize>, token: Bytes) -> Apart {
-        Apart(Some(Arc::new(Cell { range, token, bulk: OnceLock::new() })))
+        Apart(Some(Arc::new(Cell { range, token, blob: OnceLock::new() })))
     }
 
     /// Returns which part of the payload lies outside of the log, and where. `None` if it is all in the log, or not yet known.
-    pub fn get(&self) -> Option<(&Range<usize>, &Arc<dyn Bulk>)> {
+    pub fn get(&self) -> Option<(&Range<usize>, &Arc<dyn Blob>)> {
         let cell = self.0.as_ref()?;
-        Some((&cell.range, cell.bulk.get()?.as_ref()?))
+        Some((&cell.range, cell.blob.get()?.as_ref()?))
     }
 
     /// Returns the part that may lie outside of the log.
@@ -92,30 +92,30 @@ impl Apart {
         self.0.as_ref().map(|cell| &cell.range)
     }
 
-    /// Notes where the bulk lies, or that it stays in the log.
-    pub(crate) fn settle(&self, bulk: Option<Arc<dyn Bulk>>) {
+    /// Notes where the blob lies, or that it stays in the log.
+    pub(crate) fn settle(&self, blob: Option<Arc<dyn Blob>>) {
         if let Some(cell) = &self.0 {
             // It is stored once.
-            let _ = cell.bulk.set(bulk);
+            let _ = cell.blob.set(blob);
         }
     }
 
     /// Whether it is known where all of the payload lies.
     pub(crate) fn is_settled(&self) -> bool {
-        self.0.as_ref().is_none_or(|cell| cell.bulk.get().is_some())
+        self.0.as_ref().is_none_or(|cell| cell.blob.get().is_some())
     }
 
-    /// Finds the bulk of a command that was found in the log.
-    pub(crate) fn claim(&self, annex: &dyn Annex) {
+    /// Finds the blob of a command that was found in the log.
+    pub(crate) fn claim(&self, blob_store: &dyn BlobStore) {
         if let Some(cell) = self.0.as_ref().filter(|cell| !cell.token.is_empty()) {
-            cell.bulk.get_or_init(|| Some(annex.claim(&cell.token)));
+            cell.blob.get_or_init(|| Some(blob_store.claim(&cell.token)));
         }
     }
 
-    /// Ends the log's name for the bulk.
+    /// Ends the log's name for the blob.
     pub(crate) fn end(&self) {
-        if let Some((_, bulk)) = self.get() {
-            bulk.end();
+        if let Some((_, blob)) = self.get() {
+            blob.end();
         }
     }
 

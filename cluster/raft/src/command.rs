@@ -86,7 +86,7 @@ impl fmt::Display for LogPosition {
 pub struct LogCommand {
     /// The user's own encoding of the command (at most 32 KiB).
     pub meta: Bytes,
-    /// Bulk bytes (at most 32 MiB).
+    /// The data (at most 32 MiB).
     pub payload: Bytes,
     /// Where a part of the payload lies outside of the log.
     pub apart: Apart,

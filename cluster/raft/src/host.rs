@@ -19,7 +19,7 @@ use spline_wire::{Frame, FrameSender, Identity};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::blob_store::Annex;
+use crate::blob_store::BlobStore;
 use crate::checkpoints::{Purge, checkpoint};
 use crate::clock::Moment;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
@@ -280,7 +280,7 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
         // `checkpoints` decides about checkpoints and purges.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // `pulse` is the clock.
+        // `ticker` is the clock.
         enable_tick: false,
         enable_elect: true,
         enable_pre_vote: Some(true),
@@ -346,9 +346,9 @@ impl RaftHost {
         Ok(RaftHost(state))
     }
 
-    /// From now on, the log leaves large data of commands to `annex`. Must be called before any group is started.
-    pub fn attach(&self, annex: Arc<dyn Annex>) {
-        self.0.wal.attach(annex);
+    /// From now on, the log leaves large data of commands to `blob_store`. Must be called before any group is started.
+    pub fn attach(&self, blob_store: Arc<dyn BlobStore>) {
+        self.0.wal.attach(blob_store);
     }
 
     /// Starts this host's replica `node` of a group.

@@ -39,7 +39,7 @@ mod rounds;
 mod snapshot;
 mod types;
 
-pub use blob_store::{Annex, Apart, Bulk};
+pub use blob_store::{Apart, Blob, BlobStore};
 pub use command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupStatus, Progress, ReadLease, Role};

@@ -4,7 +4,7 @@
 //! Called by the log store of each group. Must not know: raft terms, the meaning of votes and commands.
 //!
 //! The modules in the order in which a record passes them: `gate` (admits it before it is proposed, which matters on a full
-//! disk) → the handle below → `state` (readable from here on) → `pending_blobs` (an [`Annex`] stores its large data) → `queue` →
+//! disk) → the handle below → `state` (readable from here on) → `pending_blobs` (an [`BlobStore`] stores its large data) → `queue` →
 //! `committer` → [`format`] → [`disk`]. `preparer` keeps segments ready. `reader` reads entries that are no longer in the
 //! cache. `recovery` rebuilds the state from the files. `room` tells other users of the disk what the log
 //! needs.
@@ -44,7 +44,7 @@ use prometheus_client::registry::Registry;
 use spline_disk::{DiskQueue, Engine, IoThread};
 use tokio::runtime::Handle;
 
-use crate::blob_store::{Annex, Apart};
+use crate::blob_store::{Apart, BlobStore};
 use crate::command::GroupId;
 pub use config::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
 pub use gate::Admitted;
@@ -126,15 +126,15 @@ impl Wal {
         Ok((Wal { open: Arc::new(Open { shared, queue, preparer }) }, recovered))
     }
 
-    /// From now on, large data of commands goes to `annex`. Must be called before entries are appended or read. What the log
+    /// From now on, large data of commands goes to `blob_store`. Must be called before entries are appended or read. What the log
     /// has named since before the start is claimed.
-    pub fn attach(&self, annex: Arc<dyn Annex>) {
+    pub fn attach(&self, blob_store: Arc<dyn BlobStore>) {
         let shared = &self.open.shared;
-        shared.lock().groups.values().for_each(|group| group.view.claim(&*annex));
-        // There is one annex for the log's whole life.
-        if shared.annex.set(annex.clone()).is_ok() {
+        shared.lock().groups.values().for_each(|group| group.view.claim(&*blob_store));
+        // There is one blob store for the log's whole life.
+        if shared.blob_store.set(blob_store.clone()).is_ok() {
             for _ in 0..pending_blobs::TASKS {
-                self.open.queue.runtime().spawn(pending_blobs::run(shared.clone(), annex.clone()));
+                self.open.queue.runtime().spawn(pending_blobs::run(shared.clone(), blob_store.clone()));
             }
         }
     }
@@ -144,9 +144,9 @@ impl Wal {
     /// `InvalidInput` and nothing is queued.
     pub fn append(&self, group: GroupId, mut entries: Vec<WalEntry>, done: WalDone) {
         let shared = &self.open.shared;
-        if let Some(annex) = shared.annex.get() {
+        if let Some(blob_store) = shared.blob_store.get() {
             for entry in &mut entries {
-                entry.command.apart = annex.bulk(&entry.command).map(Apart::new).unwrap_or_default();
+                entry.command.apart = blob_store.blob(&entry.command).map(Apart::new).unwrap_or_default();
             }
         }
         let mut state = shared.lock();
@@ -227,11 +227,11 @@ impl Wal {
     }
 
     /// Whether the place of all data exists that lies outside of the log and that the group's entries name.
-    pub fn has_all_bulk(&self, group: GroupId) -> bool {
+    pub fn has_all_blob(&self, group: GroupId) -> bool {
         let found = self.open.shared.lock().find(group, 0, u64::MAX, u64::MAX);
         found.iter().all(|found| match found {
             Found::Cached(_) => true,
-            Found::OnDisk { apart, .. } => apart.get().is_none_or(|(_, bulk)| bulk.is_there()),
+            Found::OnDisk { apart, .. } => apart.get().is_none_or(|(_, blob)| blob.is_there()),
         })
     }
 
@@ -250,7 +250,7 @@ impl Wal {
         self.open.shared.lock().groups.get(&group).map(|owner| owner.view.lengths()).unwrap_or_default()
     }
 
-    /// The last entry of a group whose bulk lies outside of the log.
+    /// The last entry of a group whose blob lies outside of the log.
     pub fn last_apart(&self, group: GroupId) -> Option<u64> {
         self.open.shared.lock().groups.get(&group).and_then(|owner| owner.view.last_apart())
     }
@@ -328,7 +328,7 @@ impl Open {
         state.closing = true;
         self.shared.queued(state);
         self.shared.chores.notify_one();
-        self.shared.bulk.notify_waiters();
+        self.shared.blob.notify_waiters();
     }
 
     fn join(&self) {

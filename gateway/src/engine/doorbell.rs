@@ -1,7 +1,7 @@
-//! A bell: an eventfd through which another process or a library wakes a task.
+//! A doorbell: an eventfd through which another process or a library wakes a task.
 //!
-//! Used by the link's `ring`, whose bell nebd rings after it has added requests, and by the RBD engine. The eventfd is never read, because
-//! nebd could make the read block. Instead it is polled edge-triggered, so that each write to it is one event.
+//! Used by the link's `ring`, whose doorbell nebd rings after it has added requests, and by the RBD engine. The eventfd is never read,
+//! because nebd could make the read block. Instead it is polled edge-triggered, so that each write to it is one event.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -11,15 +11,15 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// The eventfd, registered with the runtime.
-pub(crate) struct Bell(AsyncFd<OwnedFd>);
+pub(crate) struct Doorbell(AsyncFd<OwnedFd>);
 
-impl Bell {
+impl Doorbell {
     pub(crate) fn new(fd: OwnedFd) -> io::Result<Self> {
         // SAFETY: an OwnedFd owns its descriptor, and keeps it open until it is dropped.
         Ok(Self(unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?))
     }
 
-    /// Ready if the bell was rung since the last call.
+    /// Ready if the doorbell was rung since the last call.
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.0.poll_read_ready(cx))?.clear_ready();
         Poll::Ready(Ok(()))

@@ -31,7 +31,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(20);
 
 /// How requests reach the gateway.
 pub(super) enum Carrier {
-    /// Through a ring. The descriptor is the bell that announces them.
+    /// Through a ring. The descriptor is the doorbell that announces them.
     Ring(Box<GatewayRing>, OwnedFd),
     /// Over the socket.
     Socket,
@@ -226,7 +226,7 @@ fn carrier(hello: &Hello, version: LinkVersion, fds: Vec<OwnedFd>) -> Carrier {
         return Carrier::Socket;
     };
     match GatewayRing::adopt(RingFds { memory, to_gateway, to_nebd }, Position::default()) {
-        Ok((ring, bell)) => Carrier::Ring(Box::new(ring), bell),
+        Ok((ring, doorbell)) => Carrier::Ring(Box::new(ring), doorbell),
         Err(error) => {
             warn!(volume = %hello.volume, %error, "ring can not be used, requests travel over the socket");
             Carrier::Socket

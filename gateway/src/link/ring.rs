@@ -1,7 +1,7 @@
 //! A link whose requests travel in a ring of shared memory, and their data in memory that nebd shares.
 //!
 //! Run by [`link`](super). In each turn the link takes new requests from the ring, starts them, collects completed ones and publishes
-//! their answers. Then it waits for the bell, for a frame, or for a reason to end. Data is copied between nebd's memory and the
+//! their answers. Then it waits for the doorbell, for a frame, or for a reason to end. Data is copied between nebd's memory and the
 //! gateway's. [`handover`] hands the link over to another process of this gateway.
 //!
 //! `complete_once`: a request is answered when its ticket leaves the table. `guest_cannot_crash_us`: what nebd wrote is checked by the
@@ -17,7 +17,7 @@ use super::{
     Breach, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended, refuse_orders, wind_up,
 };
 use crate::engine::buffer::BufferPool;
-use crate::engine::doorbell::Bell;
+use crate::engine::doorbell::Doorbell;
 use crate::link::regions::{Regions, SharedData};
 use crate::metrics::Metrics;
 use crate::session::Parted;
@@ -54,7 +54,7 @@ pub(super) struct RingLink {
     /// The connection to nebd; empty before the link is served.
     connection: Arc<Connection>,
     ring: GatewayRing,
-    bell: Bell,
+    doorbell: Doorbell,
     regions: Arc<Regions>,
     running: FuturesUnordered<BoxFuture<'static, Answer>>,
     requests: Requests,
@@ -75,14 +75,14 @@ pub(super) struct RingLink {
 }
 
 impl RingLink {
-    /// Makes the link from a ring and its bell.
+    /// Makes the link from a ring and its doorbell.
     ///
     /// # Errors
-    /// If the bell can not be polled.
+    /// If the doorbell can not be polled.
     pub(super) fn new(
         control: Control,
         ring: GatewayRing,
-        bell: OwnedFd,
+        doorbell: OwnedFd,
         facts: Facts,
         session: &Arc<Session>,
         links: &Links,
@@ -91,7 +91,7 @@ impl RingLink {
             control,
             connection: Arc::default(),
             ring,
-            bell: Bell::new(bell)?,
+            doorbell: Doorbell::new(doorbell)?,
             regions: Arc::default(),
             running: FuturesUnordered::new(),
             requests: Requests::default(),
@@ -187,7 +187,7 @@ impl RingLink {
                 }
                 continue;
             }
-            match self.bell.poll(cx)? {
+            match self.doorbell.poll(cx)? {
                 Poll::Pending => return Ok(Poll::Pending),
                 Poll::Ready(()) => self.ring.wake(),
             }

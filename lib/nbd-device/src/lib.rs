@@ -1,6 +1,6 @@
 //! The kernel's NBD block devices, `/dev/nbd0` and so on: connecting one to a socket, resizing it, disconnecting it, and who uses it.
 //!
-//! Used by the keeper of a mapped volume and by `spline nbd map`. Needs root. Must not know: the protocol on the socket.
+//! Used by the supervisor of a mapped volume and by `spline nbd map`. Needs root. Must not know: the protocol on the socket.
 //!
 //! The kernel's habits decide how this is used, and have been the same from Linux 5.10 to 7.3 unless a version is named:
 //! - A request that was under way when its socket died is sent again when its own timer fires. [`Device::tune`] makes that half a
@@ -25,7 +25,7 @@ use thiserror::Error;
 /// What the kernel's names of Spline's devices begin with. The udev rule makes a link of the whole name: `/dev/spline/VOLUME`.
 const PREFIX: &str = "spline/";
 
-/// Where `spline nbd map` and keepers leave files for each other. Only root may write there, because they decide what root runs.
+/// Where `spline nbd map` and supervisors leave files for each other. Only root may write there, because they decide what root runs.
 pub const RUN_DIR: &str = "/run/spline-nbd";
 
 /// The name by which the kernel knows the device of a volume.

@@ -92,7 +92,7 @@ impl<K> Lent<K> {
         let threads = Threads::new()?;
         // Edge-triggered: completions are looked for in every turn, so events only need to wake the thread.
         let flags = EventFlags::IN | EventFlags::ET;
-        poller.add(threads.bell(), token, flags)?;
+        poller.add(threads.doorbell(), token, flags)?;
         if let Some(ring) = &ring {
             poller.add(ring.as_fd(), token, flags)?;
         }

@@ -334,13 +334,13 @@ impl Link {
         Ok((send(&self.hello, &fds)?, Some(Box::new(ring))))
     }
 
-    /// Handles an ask that did not reach the porter. If porter and deputy were killed together, requests would wait for ever. Then this
+    /// Handles an ask that did not reach the porter. If porter and standby were killed together, requests would wait for ever. Then this
     /// process ends as if it had been killed with them, and the next nebd carries the requests out.
     fn without_porter(&self, error: io::Error) -> io::Error {
         if error.kind() != io::ErrorKind::BrokenPipe {
             return error;
         }
-        let why = "nebd's porter and its deputy were killed, so only a new nebd can reach the gateway";
+        let why = "nebd's porter and its standby were killed, so only a new nebd can reach the gateway";
         if self.shown.is_none() {
             tracing::error!(volume = %self.hello.volume, "{why}; this one ends");
             std::process::exit(1);

@@ -47,7 +47,7 @@ impl Turn {
 pub struct Status {
     /// The way in which guests use the volume.
     pub kind: Kind,
-    /// The process; for a block device, its keeper.
+    /// The process; for a block device, its supervisor.
     pub pid: u32,
     /// The volume.
     pub volume: String,

@@ -1,7 +1,7 @@
 //! A volume as a block device of this host, `/dev/nbdX`: the kernel is nebd's only client.
 //!
 //! Two processes share the work. The [`supervisor`] keeps its privileges. It connects the device to a socket and resizes it, and starts
-//! nebd again if it dies. nebd serves the kernel on the other end of that socket and is confined like any other; it asks the keeper for
+//! nebd again if it dies. nebd serves the kernel on the other end of that socket and is confined like any other; it asks the supervisor for
 //! what only root may do ([`attachment`]), over a socket that it inherited as its standard input. An ask is one datagram of JSON, and so is
 //! the answer.
 //!
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// Bytes of the longest datagram.
 const DATAGRAM_BYTES: usize = 1 << 10;
 
-/// What nebd asks of the keeper.
+/// What nebd asks of the supervisor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ask {
@@ -37,7 +37,7 @@ pub enum Ask {
     Resize(u64),
 }
 
-/// The keeper's answer.
+/// The supervisor's answer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Told {
     /// Why it did not work.

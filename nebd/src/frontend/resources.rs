@@ -17,16 +17,16 @@ use std::sync::Arc;
 
 /// Sockets and status files of one export, bound and locked but not open yet.
 #[derive(Debug)]
-pub struct Doors {
+pub struct Resources {
     /// For NBD clients, if the export has any.
-    pub nbd: Option<NbdDoors>,
+    pub nbd: Option<NbdResources>,
     /// For a vhost-user front-end.
-    pub vhost: Option<VhostDoors>,
+    pub vhost: Option<VhostResources>,
 }
 
 /// Where NBD clients connect.
 #[derive(Debug)]
-pub struct NbdDoors {
+pub struct NbdResources {
     /// At least one, unless the kernel is the client.
     pub listeners: Vec<Listener>,
     /// For a volume that is a block device of this host.
@@ -41,7 +41,7 @@ pub struct NbdDoors {
 
 /// Where a vhost-user front-end connects.
 #[derive(Debug)]
-pub struct VhostDoors {
+pub struct VhostResources {
     /// A unix socket.
     pub listener: Listener,
     /// Empty until it is published.
@@ -52,7 +52,7 @@ pub struct VhostDoors {
     pub rings: Vec<Ring>,
 }
 
-impl Doors {
+impl Resources {
     /// Takes them.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ impl Doors {
                 let unix = nbd.listen_unix.as_deref().map(Listener::unix);
                 let tcp = nbd.listen_tcp.map(Listener::tcp);
                 let listeners = unix.into_iter().chain(tcp).collect::<anyhow::Result<_>>()?;
-                // Its standard input leads to the device's keeper.
+                // Its standard input leads to the device's supervisor.
                 let attachment = match nbd.device {
                     Some(device) => {
                         Some(Attachment::new(device, rustix::stdio::stdin().try_clone_to_owned()?))
@@ -76,7 +76,7 @@ impl Doors {
                     None => None,
                 };
                 let takeover = takeover(export, &status)?;
-                Some(NbdDoors { listeners, attachment, status, takeover, ring: rings(1).pop() })
+                Some(NbdResources { listeners, attachment, status, takeover, ring: rings(1).pop() })
             }
             _ => None,
         };
@@ -85,7 +85,7 @@ impl Doors {
                 let listener = Listener::unix(&vhost.socket)?;
                 let rings = rings(vhost.threads.into());
                 let takeover = takeover(export, &status)?;
-                Some(VhostDoors { listener, status, takeover, rings })
+                Some(VhostResources { listener, status, takeover, rings })
             }
             _ => None,
         };

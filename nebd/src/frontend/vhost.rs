@@ -31,7 +31,7 @@ pub mod worker;
 mod tests;
 
 use crate::config::{Checked, CheckedVhost};
-use crate::frontend::resources::VhostDoors;
+use crate::frontend::resources::VhostResources;
 use crate::frontend::{Nebd, Stopper};
 use crate::metrics::Families;
 use anyhow::Context;
@@ -49,7 +49,7 @@ use std::thread::Builder;
 pub(crate) fn spawn(
     export: &Checked,
     device: CheckedVhost,
-    mut doors: VhostDoors,
+    mut resources: VhostResources,
     families: &Families,
 ) -> anyhow::Result<Nebd> {
     let volume = export.volume.as_str();
@@ -70,7 +70,7 @@ pub(crate) fn spawn(
             export: export.shown(),
             size: Arc::clone(&size),
             serial: Arc::clone(&serial),
-            takeover: doors.takeover.clone(),
+            takeover: resources.takeover.clone(),
             unflushed: Arc::clone(&unflushed),
             metrics: families.of(volume, &thread),
             orders: Arc::clone(&orders),
@@ -78,14 +78,14 @@ pub(crate) fn spawn(
         };
         mailboxes.push(orders);
         let open = (number == 0).then(|| hello.clone());
-        workers.push((thread, worker::Worker::new(setup, open, doors.rings.pop())?));
+        workers.push((thread, worker::Worker::new(setup, open, resources.rings.pop())?));
     }
     let stop = Stopper::new()?;
     let (tell, serving) = channel();
     let setup = control::Setup {
         export: export.shown(),
         device,
-        doors,
+        resources,
         hello,
         workers: mailboxes.clone(),
         reports,
@@ -104,7 +104,7 @@ fn serve(
     workers: Vec<(String, worker::Worker)>,
     mailboxes: &[Arc<Mailbox<Order>>],
 ) -> anyhow::Result<()> {
-    let takeover = setup.doors.takeover.clone();
+    let takeover = setup.resources.takeover.clone();
     let mut threads = Vec::new();
     let mut started = Ok(());
     for (name, worker) in workers {

@@ -18,14 +18,14 @@ const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 
 /// What it takes to report. Dropping it removes the pid file.
 #[derive(Debug)]
-pub struct Herald {
+pub struct Notifier {
     systemd: Option<io::Result<UnixDatagram>>,
     /// The temporary and the final path of the pid file.
     pub pid_file: Option<(PathBuf, PathBuf)>,
     announced: Option<Announced>,
 }
 
-impl Herald {
+impl Notifier {
     /// Takes over the pid file and the notify socket.
     ///
     /// # Safety
@@ -60,7 +60,7 @@ impl Herald {
     }
 }
 
-impl Drop for Herald {
+impl Drop for Notifier {
     fn drop(&mut self) {
         if let Some((from, to)) = &self.pid_file
             && let Err(error) = porter::remove_file(if self.announced.is_some() { to } else { from })

@@ -111,7 +111,7 @@ impl Account {
         Ok(())
     }
 
-    /// The kernel takes them only from a process that was root. The unit of a device gives them to another user, for the keeper.
+    /// The kernel takes them only from a process that was root. The unit of a device gives them to another user, for the supervisor.
     fn give_up_capabilities(&self) -> anyhow::Result<()> {
         if self.uid == 0 || capabilities(None)?.permitted.is_empty() {
             return Ok(());

@@ -10,7 +10,7 @@ use spline_nebd::config::ExportConfig;
 use spline_nebd::config::Kind;
 use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::nbd::protocol::*;
-use spline_nebd::frontend::resources::Doors;
+use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_types::{BlockRequest, Epoch, Fault, OnUnavailable};
 use std::io::{Read, Write};
@@ -61,8 +61,8 @@ impl Place {
             ..Config::default()
         };
         let export = config.check().expect("good").remove(0);
-        let doors = Doors::take(&export).expect("free");
-        Nebd::spawn(&export, doors, &Families::new(registry)).expect("starts")
+        let resources = Resources::take(&export).expect("free");
+        Nebd::spawn(&export, resources, &Families::new(registry)).expect("starts")
     }
 
     pub(crate) fn status_file(&self) -> PathBuf {

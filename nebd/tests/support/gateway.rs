@@ -262,7 +262,7 @@ struct Ringed {
     number: usize,
     stream: UnixStream,
     ring: GatewayRing,
-    bell: OwnedFd,
+    doorbell: OwnedFd,
     to_nebd: OwnedFd,
     memory: SharedMemory,
     regions: BTreeMap<u32, Arc<SharedMemory>>,
@@ -278,10 +278,10 @@ impl Ringed {
             (fds.memory.try_clone().expect("clones"), fds.to_nebd.try_clone().expect("clones"));
         let bytes = rustix::fs::fstat(&memory).expect("stats").st_size as u64;
         let memory = SharedMemory::map(memory, 0, bytes).expect("maps");
-        let (ring, bell) = GatewayRing::adopt(fds, Position::default()).expect("a ring of ours");
+        let (ring, doorbell) = GatewayRing::adopt(fds, Position::default()).expect("a ring of ours");
         let regions = BTreeMap::new();
         let (partial, fds, held) = (Vec::new(), Vec::new(), Vec::new());
-        Self { gateway, number, stream, ring, bell, to_nebd, memory, regions, partial, fds, held }
+        Self { gateway, number, stream, ring, doorbell, to_nebd, memory, regions, partial, fds, held }
     }
 
     fn serve(mut self) {
@@ -305,11 +305,11 @@ impl Ringed {
             self.ring.publish();
             if self.ring.sleep().expect("nebd keeps the contract") {
                 let mut either =
-                    [PollFd::new(&self.stream, PollFlags::IN), PollFd::new(&self.bell, PollFlags::IN)];
+                    [PollFd::new(&self.stream, PollFlags::IN), PollFd::new(&self.doorbell, PollFlags::IN)];
                 // The manner may change meanwhile.
                 let moment = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
                 poll(&mut either, Some(&moment)).expect("polls");
-                let _ = rustix::io::read(&self.bell, &mut [0; 8]);
+                let _ = rustix::io::read(&self.doorbell, &mut [0; 8]);
                 self.ring.wake();
             }
         }
@@ -379,7 +379,7 @@ impl Ringed {
             let is_status = request.op == BlockOp::Status || manner == Manner::Overpay;
             let payload = if is_status { data.len().max(12) as u32 } else { 0 };
             if manner == Manner::Miscount {
-                // The counter of completions, then nebd's bell.
+                // The counter of completions, then nebd's doorbell.
                 self.memory.write(24 * 8, &u64::MAX.to_le_bytes()).expect("is there");
                 rustix::io::write(&self.to_nebd, b"!").expect("rings");
                 continue;

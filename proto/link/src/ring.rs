@@ -1,7 +1,7 @@
 //! The ring of a link: requests and their completions in memory that nebd and the gateway share.
 //!
 //! Used by nebd's link ([`NebdEnd`]) and the gateway's ([`GatewayEnd`]), each by one thread or task. Pure: it only reads and writes
-//! cells. The results of `publish` and `sleep` tell the caller when to ring or wait for a bell. [`shared`] puts the ring into a memfd.
+//! cells. The results of `publish` and `sleep` tell the caller when to ring or wait for a doorbell. [`shared`] puts the ring into a memfd.
 //! Data is not in the ring: a request names [`Piece`]s of regions that both sides have mapped.
 //!
 //! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version, cell 1 the number of places. Then
@@ -13,7 +13,7 @@
 //! offset). Counters only grow. An entry's place is its number modulo the number of places.
 //!
 //! `guest_cannot_crash_us`: every cell that the other side writes is read once, then checked, then used. Its counters are never trusted.
-//! `bounded`: at most [`ENTRIES`] requests are unanswered, and at most [`PIECES`] pieces not taken. Bells: a side that is about to sleep
+//! `bounded`: at most [`ENTRIES`] requests are unanswered, and at most [`PIECES`] pieces not taken. Doorbells: a side that is about to sleep
 //! announces it first and then looks once more. A side that has published something then checks whether the other one sleeps. Fences in
 //! between ensure that at least one of them sees the other.
 
@@ -207,7 +207,7 @@ impl<C: Cells> NebdEnd<C> {
         self.shown != self.submitted
     }
 
-    /// Shows written requests to the gateway. Returns true if the gateway sleeps and its bell must be rung.
+    /// Shows written requests to the gateway. Returns true if the gateway sleeps and its doorbell must be rung.
     #[must_use]
     pub fn publish(&mut self) -> bool {
         if !self.has_to_publish() {
@@ -251,7 +251,7 @@ impl<C: Cells> NebdEnd<C> {
         Ok(answered != self.heard)
     }
 
-    /// Announces that nebd is about to wait for its bell. Returns false if there is a completion and it must not.
+    /// Announces that nebd is about to wait for its doorbell. Returns false if there is a completion and it must not.
     ///
     /// # Errors
     /// If the gateway's counter is impossible.
@@ -265,7 +265,7 @@ impl<C: Cells> NebdEnd<C> {
         Ok(!there)
     }
 
-    /// Announces that nebd is awake and needs no bell.
+    /// Announces that nebd is awake and needs no doorbell.
     pub fn wake(&mut self) {
         self.cells.store(CELL_NEBD_SLEEPS, 0, Ordering::Relaxed);
     }
@@ -379,7 +379,7 @@ impl<C: Cells> GatewayEnd<C> {
         Ok(())
     }
 
-    /// Frees the places of taken requests and shows completions to nebd. Returns true if nebd sleeps and its bell must be rung.
+    /// Frees the places of taken requests and shows completions to nebd. Returns true if nebd sleeps and its doorbell must be rung.
     #[must_use]
     pub fn publish(&mut self) -> bool {
         if self.given_back != self.position.taken {
@@ -394,7 +394,7 @@ impl<C: Cells> GatewayEnd<C> {
         must_ring(&self.cells, CELL_NEBD_SLEEPS)
     }
 
-    /// Announces that the gateway is about to wait for its bell. Returns false if there is a request and it must not.
+    /// Announces that the gateway is about to wait for its doorbell. Returns false if there is a request and it must not.
     ///
     /// # Errors
     /// If nebd's counter is impossible.
@@ -408,13 +408,13 @@ impl<C: Cells> GatewayEnd<C> {
         Ok(!there)
     }
 
-    /// Announces that the gateway is awake and needs no bell.
+    /// Announces that the gateway is awake and needs no doorbell.
     pub fn wake(&mut self) {
         self.cells.store(CELL_GATEWAY_SLEEPS, 0, Ordering::Relaxed);
     }
 }
 
-/// Whether the other side sleeps and its bell must be rung. Called after something was published.
+/// Whether the other side sleeps and its doorbell must be rung. Called after something was published.
 fn must_ring(cells: &impl Cells, flag: usize) -> bool {
     cells.fence();
     let sleeps = cells.load(flag, Ordering::Relaxed) != 0;

@@ -419,7 +419,7 @@ impl Guest {
     ///
     /// # Errors
     /// If it does not.
-    pub fn mend(&mut self, queue: usize) -> anyhow::Result<()> {
+    pub fn repair(&mut self, queue: usize) -> anyhow::Result<()> {
         self.frontend.get_vring_base(queue).context("GET_VRING_BASE")?;
         self.rings[queue] = Ring::new(self.rings[queue].queue, self.rings[queue].size)?;
         self.rings[queue].clear(&self.memory)?;

@@ -61,7 +61,7 @@ pub fn rot(cluster: &Cluster, chunkserver: usize, blocks: &[Vec<u8>]) -> anyhow:
 }
 
 /// Checks that all replicas are the same, and that no block was ever damaged. Clients would notice neither: they read from leaders, which
-/// mend what they find.
+/// repair what they find.
 ///
 /// # Errors
 /// What a check of all disks has found, or a chunkserver has logged.
@@ -69,7 +69,7 @@ pub fn check_all_sound(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_sound_except(cluster, None)
 }
 
-/// As [`check_all_sound`], but the `rotten` chunkserver may have mended blocks. So may others once they have installed a copy of a
+/// As [`check_all_sound`], but the `rotten` chunkserver may have repaired blocks. So may others once they have installed a copy of a
 /// replica, because that brings its damaged blocks along, marked as such.
 ///
 /// # Errors

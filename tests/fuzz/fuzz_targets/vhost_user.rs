@@ -134,7 +134,7 @@ impl Workers {
                     assert!(memory.regions().len() > 0 || rings.is_empty());
                     assert!(rings.iter().all(|(queue, _)| self.running.contains(queue)), "{rings:?}");
                 }
-                Order::Bell { queue, .. } | Order::Enable { queue, .. } => {
+                Order::Doorbell { queue, .. } | Order::Enable { queue, .. } => {
                     assert!(self.running.contains(&queue), "queue={queue}");
                 }
                 Order::Join(_) | Order::Reopen | Order::End => panic!("no front-end asks for that"),

@@ -1,5 +1,5 @@
 //! Cuts a server off from the network, in both directions. As with a failed switch, no connection ends: its data just does not arrive
-//! until the network is mended.
+//! until the network is repaired.
 //!
 //! Called by [`crate::cluster`], which puts a proxy in front of each server of a group. Must not know: what the bytes mean.
 
@@ -53,7 +53,7 @@ impl Partition {
         Ok(address)
     }
 
-    /// Cuts a server off, or mends the network.
+    /// Cuts a server off, or repairs the network.
     pub fn set(&self, island: Option<Island>) {
         *self.island() = island;
         self.changed.notify_all();

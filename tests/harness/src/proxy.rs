@@ -68,7 +68,7 @@ impl Hold {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Closes every connection, and accepts no new one until [`Hold::mend`].
+    /// Closes every connection, and accepts no new one until [`Hold::repair`].
     pub fn cut(&self) {
         let mut open = self.open();
         open.is_cut = true;
@@ -79,7 +79,7 @@ impl Hold {
     }
 
     /// Accepts connections again.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         self.open().is_cut = false;
     }
 
@@ -210,7 +210,7 @@ mod tests {
         hold.cut();
         assert!(matches!(before.read(&mut [0]), Ok(0) | Err(_)), "is ended");
         assert!(!flows().1, "no new one");
-        hold.mend();
+        hold.repair();
         assert!(flows().1);
     }
 }

@@ -111,7 +111,7 @@ fn left(scrub: &Scrub) -> Vec<String> {
         }
         let damaged = server.damaged_blocks.saturating_sub(server.mended_blocks);
         if damaged > 0 {
-            left.push(format!("chunkserver {id} has damaged blocks that no other replica could mend, see its log: blocks={damaged}"));
+            left.push(format!("chunkserver {id} has damaged blocks that no other replica could repair, see its log: blocks={damaged}"));
         }
         if server.differing_chunks > 0 {
             left.push(format!(
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn only_what_remains_is_reported() {
-        let mended = ChunkserverScrub { damaged_blocks: 2, mended_blocks: 2, ..server(1, "done", 0) };
+        let repaired = ChunkserverScrub { damaged_blocks: 2, mended_blocks: 2, ..server(1, "done", 0) };
         let damaged = ChunkserverScrub {
             damaged_blocks: 2,
             mended_blocks: 1,
@@ -205,7 +205,7 @@ mod tests {
         };
         let scrub = Scrub {
             number: 1,
-            chunkservers: vec![mended, damaged, server(3, "down", 0)],
+            chunkservers: vec![repaired, damaged, server(3, "down", 0)],
             ..Scrub::default()
         };
         let left = left(&scrub);

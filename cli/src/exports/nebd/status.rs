@@ -230,7 +230,7 @@ fn open(path: &Path) -> std::io::Result<File> {
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
-/// Whether the kernel confirms that the process which the file names has locked it. A block device's file names its keeper instead.
+/// Whether the kernel confirms that the process which the file names has locked it. A block device's file names its supervisor instead.
 pub fn names_its_holder(export: &ExportStatus) -> bool {
     let Ok(file) = export.file.symlink_metadata() else { return false };
     // Without the device, for which btrfs and overlayfs have two numbers.

@@ -17,7 +17,7 @@ use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
 use crate::replica::registry::{Copysets, Standing};
 use crate::replica::scrub::Scrub;
 use crate::replica::server_state::ServerState;
-use crate::service::rejected_peers::Strangers;
+use crate::service::rejected_peers::RejectedPeers;
 use crate::state_machine::command::Command;
 use address_book::{Place, Revision, resolve, save};
 use bytes::Bytes;
@@ -59,7 +59,7 @@ pub struct Heartbeat {
     /// The uuid of its directory.
     pub store_uuid: String,
     /// Connections that were refused.
-    pub strangers: Arc<Strangers>,
+    pub strangers: Arc<RejectedPeers>,
     /// The address that others use to reach this server.
     pub address: SocketAddr,
     /// The configured failure domain; empty means the one with which it registered.

@@ -1,7 +1,7 @@
 //! Helps to get lost metadata back: keeps a [`catalogue`] of it, and tells a restored metadata server what the replicas here hold.
 //!
-//! [`Witness::run`] loops from start to shutdown, beside the heartbeat, because its messages may be large. [`transport`] sends them. It
-//! changes no replica. Must not know: generated types, what a catalogue contains.
+//! [`RecoveryReporter::run`] loops from start to shutdown, beside the heartbeat, because its messages may be large. [`transport`] sends
+//! them. It changes no replica. Must not know: generated types, what a catalogue contains.
 
 pub mod catalogue;
 pub mod transport;
@@ -95,7 +95,7 @@ impl Stored {
 }
 
 /// The task of one chunkserver.
-pub struct Witness {
+pub struct RecoveryReporter {
     /// Calls the metadata servers.
     pub mds: transport::Mds,
     /// The data directory.
@@ -106,7 +106,7 @@ pub struct Witness {
     pub server: Arc<ServerState>,
 }
 
-impl Witness {
+impl RecoveryReporter {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let mut kept = self.load().await.revision;

@@ -9,7 +9,7 @@ mod eras;
 pub mod reads;
 
 use crate::replica::leader_transfer::Asked;
-use crate::replica::repair::{self, Hashes, Progress, Unmended};
+use crate::replica::repair::{self, Hashes, Progress, Unrepaired};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
@@ -28,8 +28,8 @@ use tokio::sync::Semaphore;
 const INFLIGHT_REQUESTS: usize = 2048;
 /// How often a read starts again because its lease ended meanwhile. Then it is refused.
 const READ_TRIES: usize = 3;
-/// Most damaged blocks that one read mends. Beyond that, another replica should serve it.
-const MENDS: usize = 64;
+/// Most damaged blocks that one read repairs. Beyond that, another replica should serve it.
+const REPAIRS: usize = 64;
 
 /// The result of a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -184,12 +184,12 @@ impl Copyset {
         Hashes::there(&self.shared, &self.server, peer, chunk, parts).await
     }
 
-    /// As [`repair::mend`].
+    /// As [`repair::repair`].
     ///
     /// # Errors
     /// If the block is still damaged.
-    pub async fn mend(&self, chunk: MapId, block: u32) -> Result<(), Unmended> {
-        repair::mend(&self.shared, &self.group, &self.server, chunk, block).await
+    pub async fn repair(&self, chunk: MapId, block: u32) -> Result<(), Unrepaired> {
+        repair::repair(&self.shared, &self.group, &self.server, chunk, block).await
     }
 
     /// As [`repair::is_replayed`].
@@ -282,7 +282,7 @@ impl Copyset {
                 Box::pin(self.log_epoch(&command)).await?;
                 continue;
             }
-            let outcome = self.read_mending(command).await;
+            let outcome = self.read_repairing(command).await;
             // A map that was dropped meanwhile has read as zeros.
             if !has_session {
                 self.check_view(&command)?;
@@ -298,16 +298,16 @@ impl Copyset {
         Err(Fault::Unavailable(Unavailable::Unreachable))
     }
 
-    /// Reads from this replica. Damaged blocks are mended from the peers.
-    async fn read_mending(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
+    /// Reads from this replica. Damaged blocks are repaired from the peers.
+    async fn read_repairing(&self, command: ChunkCommand) -> Result<Result<Outcome, Fault>, StoreError> {
         let mut outcome = reads::answer(&self.shared.store, &command).await;
-        for _ in 0..MENDS {
+        for _ in 0..REPAIRS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
-            match Box::pin(self.mend(chunk, block)).await {
+            match Box::pin(self.repair(chunk, block)).await {
                 Ok(()) => outcome = Box::pin(reads::answer(&self.shared.store, &command)).await,
                 // A replica that lags could not lead in place of this one, and the data may not be lost.
-                Err(Unmended::NotYet) => return Ok(Err(Fault::Unavailable(Unavailable::Overloaded))),
-                Err(Unmended::NoSource) => break,
+                Err(Unrepaired::NotYet) => return Ok(Err(Fault::Unavailable(Unavailable::Overloaded))),
+                Err(Unrepaired::NoSource) => break,
             }
         }
         outcome

@@ -1,4 +1,4 @@
-//! Mends damaged blocks with the data of the peers.
+//! Repairs damaged blocks with the data of the peers.
 //!
 //! The copyset calls this when a read finds damage, and at its start for chunks of which a slab is missing. Must
 //! not know: who reads, what a session is.
@@ -13,7 +13,7 @@
 //! The checksum is a second test. It is not known if the block was damaged when a part of it was written, or if its slab is
 //! missing. If no peer passes that test but one has the very bytes that are here, it is the checksum that gets repaired.
 //!
-//! A map that snapshots keep is mended from the peer's map with the same key. Where another map of the chunk has the same bytes
+//! A map that snapshots keep is repaired from the peer's map with the same key. Where another map of the chunk has the same bytes
 //! already, its slot is shared again, so that a lost slab comes back in the space that it had.
 
 mod hashes;
@@ -45,7 +45,7 @@ use tokio::time::Instant;
 /// Longest wait for one peer, and for one of the two replicas to catch up with the other. Damage is rare, so
 /// each request makes a new connection.
 const PEEK_LIMIT: Duration = Duration::from_secs(1);
-/// Longest wait while other blocks of the copyset are mended.
+/// Longest wait while other blocks of the copyset are repaired.
 const TURN_LIMIT: Duration = Duration::from_secs(5);
 /// How often to check whether a replica has caught up with the other.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -58,7 +58,7 @@ const LOST_RETRY: Duration = Duration::from_secs(2);
 
 /// Why a block is still damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Unmended {
+pub enum Unrepaired {
     /// No peer that answers has the block, or the disk here has failed.
     NoSource,
     /// A peer may have it once one of the two has caught up with the other.
@@ -177,25 +177,25 @@ impl Progress {
     }
 }
 
-/// Mends a block of a chunk, and other blocks of the chunk that can be mended in the same way.
+/// Repairs a block of a chunk, and other blocks of the chunk that can be repaired in the same way.
 ///
 /// # Errors
 /// If the block is still damaged.
-pub async fn mend(
+pub async fn repair(
     shared: &Arc<Shared>,
     group: &Group,
     server: &ServerState,
     id: MapId,
     block: u32,
-) -> Result<(), Unmended> {
+) -> Result<(), Unrepaired> {
     let _turn =
-        tokio::time::timeout(TURN_LIMIT, shared.mending.lock()).await.map_err(|_| Unmended::NotYet)?;
+        tokio::time::timeout(TURN_LIMIT, shared.repairing.lock()).await.map_err(|_| Unrepaired::NotYet)?;
     let Some(chunk) = shared.store.get(id) else { return Ok(()) };
 
     let damage = Damage { shared, group, chunk, block };
-    damage.mend(server).await.unwrap_or_else(|error| {
-        tracing::error!(copyset = %shared.copyset, chunk = %id, block, %error, "could not mend a damaged block");
-        Err(Unmended::NoSource)
+    damage.repair(server).await.unwrap_or_else(|error| {
+        tracing::error!(copyset = %shared.copyset, chunk = %id, block, %error, "could not repair a damaged block");
+        Err(Unrepaired::NoSource)
     })
 }
 
@@ -242,7 +242,7 @@ async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, i
     for range in pieces.filter_map(|at| ChunkRange::new(at, PIECE_BYTES)) {
         while let Err(error) = shared.store.read(id, range).await {
             let StoreError::Corrupt { block, .. } = error else { return false };
-            if mend(shared, group, server, id, block).await.is_err() {
+            if repair(shared, group, server, id, block).await.is_err() {
                 return false;
             }
         }
@@ -260,7 +260,7 @@ struct Damage<'a> {
 
 impl Damage<'_> {
     /// Asks all peers at once, so that one that lags or hangs delays nothing.
-    async fn mend(&self, server: &ServerState) -> Result<Result<(), Unmended>, StoreError> {
+    async fn repair(&self, server: &ServerState) -> Result<Result<(), Unrepaired>, StoreError> {
         let block = self.block;
         self.chunk.watch(block);
         let is_unknown = self.chunk.is_unknown(block).await?;
@@ -271,7 +271,7 @@ impl Damage<'_> {
             .filter_map(|peer| Some((peer, server.caller(peer)?)))
             .map(|(peer, caller)| async move { (peer, self.fetch(&caller, begun, is_unknown).await) })
             .collect();
-        let (mut why, mut refused) = (Unmended::NoSource, Vec::new());
+        let (mut why, mut refused) = (Unrepaired::NoSource, Vec::new());
         while let Some((peer, answer)) = answers.next().await {
             match answer {
                 Ok((first, bytes)) => {
@@ -282,13 +282,13 @@ impl Damage<'_> {
                     }
                     refused.push((peer, bytes));
                 }
-                Err(unmended) => why = why.max(unmended),
+                Err(unrepaired) => why = why.max(unrepaired),
             }
         }
 
         // A peer that lags may yet have bytes that match the checksum.
-        for (peer, bytes) in refused.into_iter().filter(|_| !is_unknown && why == Unmended::NoSource) {
-            if self.chunk.mend(block, &bytes, Proof::Bytes).await? {
+        for (peer, bytes) in refused.into_iter().filter(|_| !is_unknown && why == Unrepaired::NoSource) {
+            if self.chunk.repair(block, &bytes, Proof::Bytes).await? {
                 self.report(1, peer);
                 return Ok(Ok(()));
             }
@@ -299,13 +299,13 @@ impl Damage<'_> {
     }
 
     fn report(&self, blocks: usize, peer: NodeId) {
-        self.shared.metrics.mended.inc_by(blocks as u64);
+        self.shared.metrics.repaired.inc_by(blocks as u64);
         let (copyset, chunk, block) = (self.shared.copyset, self.chunk.key(), self.block);
-        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were mended");
+        tracing::warn!(%copyset, %chunk, block, blocks, from = %peer, "damaged blocks were repaired");
     }
 
     /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it `is_unknown`: the first block, and the bytes.
-    async fn fetch(&self, peer: &Caller, begun: u64, is_unknown: bool) -> Result<(u32, Bytes), Unmended> {
+    async fn fetch(&self, peer: &Caller, begun: u64, is_unknown: bool) -> Result<(u32, Bytes), Unrepaired> {
         let peek = |offset, length| async move {
             ask(self.shared, peer, self.chunk.key(), ChunkRange::new(offset, length)?).await
         };
@@ -317,17 +317,17 @@ impl Damage<'_> {
         let piece = is_unknown.then_some((at / PIECE_BYTES * PIECE_BYTES, PIECE_BYTES));
         for (offset, length) in piece.into_iter().chain([(at, CHUNK_BLOCK_BYTES)]) {
             let Some(bytes) = peek(offset, length).await else { continue };
-            let begun_there = there().await.ok_or(Unmended::NoSource)?.begun;
+            let begun_there = there().await.ok_or(Unrepaired::NoSource)?.begun;
             catch_up(begun_there, || std::future::ready(Some(self.progress()))).await?;
             return Ok((offset / CHUNK_BLOCK_BYTES, bytes));
         }
-        Err(Unmended::NoSource)
+        Err(Unrepaired::NoSource)
     }
 
-    /// Writes what a peer has sent. Returns how many blocks were mended, or 0 if the damaged one is not among them.
+    /// Writes what a peer has sent. Returns how many blocks were repaired, or 0 if the damaged one is not among them.
     async fn store(&self, first: u32, bytes: Bytes, is_unknown: bool) -> Result<usize, StoreError> {
         if !is_unknown {
-            return self.chunk.mend(self.block, &bytes, Proof::Checksum).await.map(usize::from);
+            return self.chunk.repair(self.block, &bytes, Proof::Checksum).await.map(usize::from);
         }
         let filled = fill_sharing(self.shared, &self.chunk, first, &bytes).await?;
         Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { filled.max(1) })
@@ -342,11 +342,11 @@ impl Damage<'_> {
 async fn catch_up<F: Future<Output = Option<Progress>>>(
     index: u64,
     progress: impl Fn() -> F,
-) -> Result<(), Unmended> {
+) -> Result<(), Unrepaired> {
     let end = Instant::now() + PEEK_LIMIT;
-    while progress().await.ok_or(Unmended::NoSource)?.applied < index {
+    while progress().await.ok_or(Unrepaired::NoSource)?.applied < index {
         if Instant::now() >= end {
-            return Err(Unmended::NotYet);
+            return Err(Unrepaired::NotYet);
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }

@@ -1,4 +1,4 @@
-//! Scrubbing: reads every block from the disk and compares it with its checksum, mends what is damaged, and compares the replicas.
+//! Scrubbing: reads every block from the disk and compares it with its checksum, repairs what is damaged, and compares the replicas.
 //!
 //! One task of the server. It checks all replicas again and again, slowly. If an operator asks for a check, that one comes first. Must not
 //! know: the metadata server, how a request of an operator arrives.
@@ -68,8 +68,8 @@ pub struct Progress {
     pub unread: u64,
     /// Damaged blocks that were found.
     pub damaged: u64,
-    /// Those of them that were mended from a peer.
-    pub mended: u64,
+    /// Those of them that were repaired from a peer.
+    pub repaired: u64,
     /// Other replicas of chunks, with other data than the one here.
     pub differing: u64,
     /// Other replicas of chunks that could not be compared, because they did not answer or the chunk was written all the time.
@@ -245,7 +245,7 @@ impl Scrub {
                     progress.checked += found.checked;
                     progress.unread += found.unread;
                     progress.damaged += found.damaged;
-                    progress.mended += found.mended;
+                    progress.repaired += found.repaired;
                     progress.differing += found.differing;
                     progress.uncompared += found.uncompared;
                 }
@@ -257,8 +257,16 @@ impl Scrub {
         if is_asked {
             let mut progress = self.lock();
             progress.is_done = true;
-            let Progress { checked, unread, damaged, mended, differing, uncompared, .. } = *progress;
-            tracing::info!(checked, unread, damaged, mended, differing, uncompared, "all blocks are checked");
+            let Progress { checked, unread, damaged, repaired, differing, uncompared, .. } = *progress;
+            tracing::info!(
+                checked,
+                unread,
+                damaged,
+                repaired,
+                differing,
+                uncompared,
+                "all blocks are checked"
+            );
         }
     }
 
@@ -292,7 +300,7 @@ impl Scrub {
                 self.metrics.checksum_errors.inc();
                 tracing::error!(copyset = %id, chunk = %chunk.key(), block, "a block on the disk is damaged");
                 pass.seen.doubt(block);
-                found.mended += u64::from(copyset.mend(chunk.key(), block).await.is_ok());
+                found.repaired += u64::from(copyset.repair(chunk.key(), block).await.is_ok());
             }
         }
         // The usage counts whole parts.

@@ -18,7 +18,7 @@ const REMIND_EVERY: Duration = Duration::from_secs(600);
 
 /// The refused connections and the reasons.
 #[derive(Debug, Default)]
-pub struct Strangers(Mutex<VecDeque<Stranger>>);
+pub struct RejectedPeers(Mutex<VecDeque<Stranger>>);
 
 #[derive(Debug)]
 struct Stranger {
@@ -28,7 +28,7 @@ struct Stranger {
     last: Instant,
 }
 
-impl Strangers {
+impl RejectedPeers {
     /// Notes a connection that was refused at `now`. Returns whether it should be logged.
     pub fn came(&self, from: IpAddr, reason: &str, now: Instant) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn each_is_told_once_and_forgotten_when_it_stays_away() {
-        let (strangers, start) = (Strangers::default(), Instant::now());
+        let (strangers, start) = (RejectedPeers::default(), Instant::now());
         let from = |last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last));
         assert!(strangers.came(from(1), "another cluster", start));
         assert!(!strangers.came(from(1), "another cluster", start + LATELY));

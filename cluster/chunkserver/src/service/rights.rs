@@ -21,7 +21,7 @@ pub enum Rights {
     Gateway,
     /// Those of a backup and a flatten: it reads snapshots and fills clones.
     Worker,
-    /// Raft, and a look at a replica to mend or compare its own, in the copysets of which it is a member.
+    /// Raft, and a look at a replica to repair or compare its own, in the copysets of which it is a member.
     Chunkserver(ChunkserverId),
 }
 

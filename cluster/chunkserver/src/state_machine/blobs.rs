@@ -19,7 +19,7 @@ use crate::store::{Slabs, SlotIo};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::{BoxFuture, join_all};
 use spline_disk::AlignedBuffer;
-use spline_raft::{Annex, Bulk, LogCommand};
+use spline_raft::{Blob, BlobStore, LogCommand};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{ChunkId, ChunkIndex, ChunkOp, VolumeId};
 use std::collections::HashMap;
@@ -86,8 +86,8 @@ impl LargeWrites {
     }
 }
 
-impl Annex for LargeWrites {
-    fn bulk(&self, command: &LogCommand) -> Option<Range<usize>> {
+impl BlobStore for LargeWrites {
+    fn blob(&self, command: &LogCommand) -> Option<Range<usize>> {
         if command.payload.len() < PART {
             return None;
         }
@@ -97,7 +97,7 @@ impl Annex for LargeWrites {
     fn place<'a>(
         &'a self,
         parts: &'a [(&LogCommand, Range<usize>)],
-    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>> {
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Blob>>>> {
         let take = |(command, range): &(&LogCommand, Range<usize>)| {
             let (chunk, _, first) = whole_parts(command)?;
             let slots = self.take_slots(chunk, first, range.len() / PART)?;
@@ -112,11 +112,11 @@ impl Annex for LargeWrites {
             self.write(&mut placed, parts).await;
             let bytes: usize = placed.iter().flatten().map(|parts| parts.slots.len() * PART).sum();
             self.metrics.written_once.inc_by(bytes as u64);
-            placed.into_iter().map(|parts| parts.map(|parts| Arc::new(parts) as Arc<dyn Bulk>)).collect()
+            placed.into_iter().map(|parts| parts.map(|parts| Arc::new(parts) as Arc<dyn Blob>)).collect()
         })
     }
 
-    fn claim(&self, token: &[u8]) -> Arc<dyn Bulk> {
+    fn claim(&self, token: &[u8]) -> Arc<dyn Blob> {
         let slabs = Arc::clone(&self.io.slabs);
         // A token that can not be read names no slots, and its entry can not be read either.
         let parts = decode(token, &slabs).unwrap_or_else(|why| {
@@ -158,7 +158,7 @@ impl LargeWrites {
     }
 }
 
-impl Bulk for Parts {
+impl Blob for Parts {
     fn token(&self) -> Bytes {
         let mut out = Vec::with_capacity(17 + 4 * (self.slots.len() + self.sums.len()));
         out.put_u8(VERSION);

@@ -18,7 +18,7 @@
 //! damaged.
 //!
 //! *one_name_to_change*: a slot that anything else names is never changed. The part gets another slot with a copy first.
-//! Mending is no change: it writes what the checksum says. Invariants: `replicas_identical`.
+//! Repairing is no change: it writes what the checksum says. Invariants: `replicas_identical`.
 
 mod copies;
 mod reads;

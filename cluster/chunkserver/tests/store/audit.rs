@@ -3,7 +3,7 @@
 use spline_chunkserver::state_machine::blobs::Parts;
 use spline_chunkserver::store::map::Slot;
 use spline_chunkserver::store::{Maps, Slabs};
-use spline_raft::Bulk;
+use spline_raft::Blob;
 use spline_types::ChunkId;
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -27,8 +27,8 @@ impl Audit {
         }
     }
 
-    pub(crate) fn entry(&mut self, bulk: &dyn Bulk) {
-        let parts = parts(bulk);
+    pub(crate) fn entry(&mut self, blob: &dyn Blob) {
+        let parts = parts(blob);
         for (part, slot) in (parts.first..).zip(&parts.slots) {
             self.name("the log", *slot, parts.chunk, part);
         }
@@ -41,6 +41,6 @@ impl Audit {
     }
 }
 
-pub(crate) fn parts(bulk: &dyn Bulk) -> &Parts {
-    (bulk as &dyn Any).downcast_ref().expect("is the chunkserver's")
+pub(crate) fn parts(blob: &dyn Blob) -> &Parts {
+    (blob as &dyn Any).downcast_ref().expect("is the chunkserver's")
 }

@@ -158,7 +158,7 @@ fn requests_that_lack_a_layer_or_do_not_fit_are_refused() {
 }
 
 #[test]
-fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_mended() {
+fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_repaired() {
     with_a_server(async |_, copyset| {
         let store = &copyset.shared().store;
         write(copyset, era(1), 0, 1).await.expect("writes");
@@ -177,13 +177,13 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_mended() {
         let is_damaged = |id: &_| {
             !crate::wait(store.get(*id).expect("exists").verify(block..block + 2)).expect("reads").is_empty()
         };
-        for (mended, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
+        for (repaired, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
             assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), damaged);
             assert!(
                 store
-                    .get(mended)
+                    .get(repaired)
                     .expect("exists")
-                    .mend(block, &vec![1; BLOCK as usize].into(), Proof::Checksum)
+                    .repair(block, &vec![1; BLOCK as usize].into(), Proof::Checksum)
                     .await
                     .expect("mends")
             );

@@ -188,8 +188,8 @@ impl Replica {
     pub(crate) fn stop(self) {
         self.wal.close();
         let mut audit = Audit::new(self.slabs());
-        for (_, bulk) in self.entries().iter().filter_map(|entry| entry.command.apart.get()) {
-            audit.entry(&**bulk);
+        for (_, blob) in self.entries().iter().filter_map(|entry| entry.command.apart.get()) {
+            audit.entry(&**blob);
         }
         let dir = &self.shared.dir;
         let meta = Meta::load(dir, COPYSET).expect("loads");

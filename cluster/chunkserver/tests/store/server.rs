@@ -17,7 +17,7 @@ use spline_chunkserver::state_machine::checkpoint::Meta;
 use spline_chunkserver::store::slabs::{Claim, Limits};
 use spline_chunkserver::store::{Disk, Slabs, SlotIo};
 use spline_disk::{DiskQueue, Engine, IoThread};
-use spline_raft::{Annex, Bulk, LogCommand, RaftConfig, RaftHost, WalConfig};
+use spline_raft::{Blob, BlobStore, LogCommand, RaftConfig, RaftHost, WalConfig};
 use spline_types::{ChunkserverId, ClusterLevel, CopysetId, Level, ReplicaId};
 use spline_wire::Identity;
 use std::ops::Range;
@@ -72,7 +72,7 @@ pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
 
 pub(crate) struct Server {
     copysets: Copysets,
-    annex: Arc<Watched>,
+    blob_store: Arc<Watched>,
     pub(crate) state: Arc<ServerState>,
     pub(crate) metrics: Arc<Metrics>,
     _io: IoThread,
@@ -102,18 +102,19 @@ impl Server {
         let config = RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
         let (disk, metrics) = open_disk(dir, io.queue().clone());
-        let annex = Arc::new(Watched { real: LargeWrites::new(&disk.io, &metrics), named: Mutex::default() });
-        host.attach(annex.clone());
+        let blob_store =
+            Arc::new(Watched { real: LargeWrites::new(&disk.io, &metrics), named: Mutex::default() });
+        host.attach(blob_store.clone());
         let state = Arc::new(ServerState::new(host.clone(), Identity::default()));
         let copysets =
             Copysets::new(host, disk, Arc::clone(&state), Arc::clone(&metrics), dir.join("copysets"), ID);
         copysets.claim_slots().expect("claims");
         // Also entries that are not applied again: a follower may still need them.
-        for bulk in annex.named() {
-            bulk.read().expect("the log names only data that is there");
+        for blob in blob_store.named() {
+            blob.read().expect("the log names only data that is there");
         }
         copysets.start_found().await.expect("starts");
-        Self { copysets, annex, state, metrics, _io: io }
+        Self { copysets, blob_store, state, metrics, _io: io }
     }
 
     /// Waits until the copysets would answer reads.
@@ -133,11 +134,11 @@ impl Server {
         for (_, copyset) in self.copysets.all() {
             copyset.group().shutdown().await;
         }
-        let named = self.annex.named();
+        let named = self.blob_store.named();
         self.copysets.stop();
         self.copysets.host().shutdown().await;
         let mut audit = Audit::new(&self.copysets.disk().slabs);
-        named.iter().for_each(|bulk| audit.entry(&**bulk));
+        named.iter().for_each(|blob| audit.entry(&**blob));
         for (id, copyset) in self.copysets.all() {
             let shared = copyset.shared();
             audit.maps("a checkpoint", &Meta::load(&shared.dir, id).expect("loads").maps);
@@ -147,34 +148,34 @@ impl Server {
     }
 }
 
-/// The real annex, and what the log has claimed from it at the start. The host does not show its log.
+/// The real blob store, and what the log has claimed from it at the start. The host does not show its log.
 struct Watched {
     real: LargeWrites,
     /// Weak, because holding them would keep their slots from being used again.
-    named: Mutex<Vec<Weak<dyn Bulk>>>,
+    named: Mutex<Vec<Weak<dyn Blob>>>,
 }
 
 impl Watched {
-    fn named(&self) -> Vec<Arc<dyn Bulk>> {
+    fn named(&self) -> Vec<Arc<dyn Blob>> {
         self.named.lock().expect("test").iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-impl Annex for Watched {
-    fn bulk(&self, command: &LogCommand) -> Option<Range<usize>> {
-        self.real.bulk(command)
+impl BlobStore for Watched {
+    fn blob(&self, command: &LogCommand) -> Option<Range<usize>> {
+        self.real.blob(command)
     }
 
     fn place<'a>(
         &'a self,
         parts: &'a [(&LogCommand, Range<usize>)],
-    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>> {
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Blob>>>> {
         self.real.place(parts)
     }
 
-    fn claim(&self, token: &[u8]) -> Arc<dyn Bulk> {
-        let bulk = self.real.claim(token);
-        self.named.lock().expect("test").push(Arc::downgrade(&bulk));
-        bulk
+    fn claim(&self, token: &[u8]) -> Arc<dyn Blob> {
+        let blob = self.real.claim(token);
+        self.named.lock().expect("test").push(Arc::downgrade(&blob));
+        blob
     }
 }

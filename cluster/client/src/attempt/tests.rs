@@ -9,16 +9,16 @@ const B: CopysetId = CopysetId::new(2);
 
 #[test]
 fn the_floor_is_the_oldest_attempt_of_the_copyset() {
-    let mut ledger = Ledger::default();
-    assert_eq!(ledger.begin(A), (Seq::new(1), Seq::new(1)));
-    assert_eq!(ledger.begin(A), (Seq::new(2), Seq::new(1)));
+    let mut seq_table = SeqTable::default();
+    assert_eq!(seq_table.begin(A), (Seq::new(1), Seq::new(1)));
+    assert_eq!(seq_table.begin(A), (Seq::new(2), Seq::new(1)));
     // Another copyset is not affected.
-    assert_eq!(ledger.begin(B), (Seq::new(3), Seq::new(3)));
-    ledger.end(A, Seq::new(1));
-    assert_eq!(ledger.begin(A), (Seq::new(4), Seq::new(2)));
-    ledger.end(A, Seq::new(2));
-    ledger.end(A, Seq::new(4));
-    assert_eq!(ledger.floor(A), Seq::new(5));
+    assert_eq!(seq_table.begin(B), (Seq::new(3), Seq::new(3)));
+    seq_table.end(A, Seq::new(1));
+    assert_eq!(seq_table.begin(A), (Seq::new(4), Seq::new(2)));
+    seq_table.end(A, Seq::new(2));
+    seq_table.end(A, Seq::new(4));
+    assert_eq!(seq_table.floor(A), Seq::new(5));
 }
 
 proptest! {
@@ -26,10 +26,10 @@ proptest! {
     /// below a floor that was handed out.
     #[test]
     fn floors_only_rise_and_spare_the_living(steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..200)) {
-        let (mut ledger, mut live, mut highest) = (Ledger::default(), BTreeSet::new(), Seq::new(0));
+        let (mut seq_table, mut live, mut highest) = (SeqTable::default(), BTreeSet::new(), Seq::new(0));
         for (begin, which) in steps {
             if begin || live.is_empty() {
-                let (seq, floor) = ledger.begin(A);
+                let (seq, floor) = seq_table.begin(A);
                 live.insert(seq);
                 prop_assert!(floor <= seq && floor >= highest);
                 highest = floor;
@@ -37,7 +37,7 @@ proptest! {
             } else {
                 let seq = *which.get(&live.iter().copied().collect::<Vec<_>>());
                 live.remove(&seq);
-                ledger.end(A, seq);
+                seq_table.end(A, seq);
             }
         }
     }

@@ -35,7 +35,7 @@ fn each_outcome_of_a_write_is_judged() {
 }
 
 #[test]
-fn faults_that_no_retry_mends_are_answered_at_once() {
+fn faults_that_no_retry_repairs_are_answered_at_once() {
     for fault in [
         Fault::Invalid(Invalid::PastEnd),
         Fault::Unsupported,

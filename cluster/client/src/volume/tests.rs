@@ -194,7 +194,7 @@ async fn fail_after_fails_past_its_time_and_not_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fault_that_no_retry_mends_is_answered_at_once() {
+async fn a_fault_that_no_retry_repairs_is_answered_at_once() {
     let session =
         session(OnUnavailable::Wait, [Does::Says(Fault::NoSpace, None), Does::Serves, Does::Serves]);
     assert_eq!(write(&session).await, Err(Fault::NoSpace));

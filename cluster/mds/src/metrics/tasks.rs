@@ -1,6 +1,6 @@
 //! The metrics of tasks, workers and schedules. Registered by [`crate::metrics`].
 
-use crate::state::task_table::{Agenda, Stage};
+use crate::state::task_table::{Stage, TaskTable};
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 
@@ -44,10 +44,10 @@ impl Figures {
             .inc();
     }
 
-    pub(crate) fn set(&self, agenda: &Agenda, workers: usize, now_ms: u64) {
+    pub(crate) fn set(&self, task_table: &TaskTable, workers: usize, now_ms: u64) {
         for kind in ["flatten", "backup", "sweep", "verify"] {
             for stage in [Stage::Waiting, Stage::Running] {
-                let count = agenda
+                let count = task_table
                     .open
                     .values()
                     .filter(|task| task.stage == stage && task.work.kind() == kind)
@@ -56,16 +56,16 @@ impl Figures {
             }
         }
         let delay_ms =
-            agenda.schedules.values().map(|schedule| now_ms.saturating_sub(schedule.due_ms())).max();
+            task_table.schedules.values().map(|schedule| now_ms.saturating_sub(schedule.due_ms())).max();
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
         self.workers.set(workers as i64);
-        self.pins.set(agenda.pins.len() as i64);
-        let chores = agenda.chores.values().filter(|chore| !agenda.is_read_only(&chore.backup.store));
+        self.pins.set(task_table.pins.len() as i64);
+        let chores = task_table.chores.values().filter(|chore| !task_table.is_read_only(&chore.backup.store));
         self.chores.set(chores.count() as i64);
     }
 
     /// Takes back what only the leader knows.
     pub(crate) fn clear(&self) {
-        self.set(&Agenda::default(), 0, 0);
+        self.set(&TaskTable::default(), 0, 0);
     }
 }

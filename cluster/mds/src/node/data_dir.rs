@@ -10,7 +10,7 @@ use crate::node::peers;
 use crate::ops::hosts::own_certificate::uses_trust_dir;
 use crate::state::command::Command;
 use crate::state::members::MemberId;
-use crate::storage::log::Ledger;
+use crate::storage::log::MetaLog;
 use crate::storage::machine::Machine;
 use crate::storage::tables::Store;
 use crate::storage::tables::TABLES;
@@ -55,7 +55,7 @@ const REMEDY: &str =
 pub(crate) struct Directory {
     pub(crate) host: RaftHost,
     pub(crate) group: Group,
-    pub(crate) ledger: Ledger,
+    pub(crate) meta_log: MetaLog,
     pub(crate) identity: Identity,
 }
 
@@ -115,15 +115,15 @@ pub(crate) async fn open(
     if founds {
         group.bootstrap(&[node]).await?;
     }
-    let ledger = Ledger::new(group.clone(), state, level, store);
+    let meta_log = MetaLog::new(group.clone(), state, level, store);
     if identity.id == Some(MemberId::FIRST) && !has_others {
         lead(&group).await?;
-        if ledger.peek(|state| state.cluster().is_empty()) {
-            ledger.propose(Command::FoundAt { level: Level::newest() }).await?;
-            ledger.propose(Command::Found { cluster: identity.cluster.clone() }).await?;
+        if meta_log.peek(|state| state.cluster().is_empty()) {
+            meta_log.propose(Command::FoundAt { level: Level::newest() }).await?;
+            meta_log.propose(Command::Found { cluster: identity.cluster.clone() }).await?;
         }
     }
-    Ok(Directory { host, group, ledger, identity })
+    Ok(Directory { host, group, meta_log, identity })
 }
 
 /// Keeps other starts and restores out of the directory until the result is dropped.

@@ -9,12 +9,12 @@ mod leader;
 pub mod peer_info;
 pub mod status;
 
-pub use peer_info::Card;
+pub use peer_info::PeerInfo;
 
 use crate::clock::unix_ms;
 use crate::node::peers::Peer;
 use crate::ops::hosts::MemberGroup;
-use crate::ops::leadership::Terms;
+use crate::ops::leadership::Leaderships;
 use crate::state::members::{MEMBERS_MAX, MemberId, Roster};
 use crate::storage::log::Revision;
 use crate::storage::voters::{member_of, node_of};
@@ -38,13 +38,13 @@ const CARD_LIFE: Duration = Duration::from_secs(3);
 
 /// This server among the others.
 pub struct Members {
-    terms: Arc<Terms>,
+    terms: Arc<Leaderships>,
     host: RaftHost,
     group: Group,
     identity: Identity,
     address: SocketAddr,
     /// The last card of each other server, and when it came.
-    cards: Mutex<BTreeMap<MemberId, (Card, Instant)>>,
+    cards: Mutex<BTreeMap<MemberId, (PeerInfo, Instant)>>,
     /// The leader that a gateway has last failed to reach, and when.
     unreached_leader: Mutex<Option<(MemberId, Instant)>>,
     dismissal: watch::Sender<Option<Dismissal>>,
@@ -53,9 +53,9 @@ pub struct Members {
 }
 
 /// The cards of the servers of `cluster` that answer at `addresses`.
-pub async fn answering(addresses: &[String], cluster: &str) -> Vec<Card> {
+pub async fn answering(addresses: &[String], cluster: &str) -> Vec<PeerInfo> {
     let cluster = cluster.parse::<ClusterId>().ok();
-    let card = Card::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
+    let card = PeerInfo::of_outsider(String::new(), (Ipv4Addr::UNSPECIFIED, 0).into());
     let peers: Vec<Peer> = addresses.iter().map(|address| Peer::new(address)).collect();
     join_all(peers.iter().map(|peer| peer.greet(cluster.as_ref(), card.clone())))
         .await
@@ -85,7 +85,7 @@ impl MemberGroup for Members {
 impl Members {
     /// Others reach this server at `address`.
     pub fn new(
-        terms: Arc<Terms>,
+        terms: Arc<Leaderships>,
         host: RaftHost,
         group: Group,
         identity: Identity,
@@ -100,10 +100,10 @@ impl Members {
     }
 
     fn roster(&self) -> Roster {
-        self.terms.ledger.peek(|state| state.members().clone())
+        self.terms.meta_log.peek(|state| state.members().clone())
     }
 
-    fn cards(&self) -> MutexGuard<'_, BTreeMap<MemberId, (Card, Instant)>> {
+    fn cards(&self) -> MutexGuard<'_, BTreeMap<MemberId, (PeerInfo, Instant)>> {
         self.cards.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -142,7 +142,7 @@ impl Members {
     /// The addresses for clients, the leader's first. None if there has only been this server.
     pub fn addresses(&self) -> Vec<String> {
         let mut all = self.others();
-        if self.terms.ledger.peek(|state| !state.members().is_empty()) {
+        if self.terms.meta_log.peek(|state| !state.members().is_empty()) {
             all.push((self.me(), self.address));
         }
         let leader = self.group.status().leader.map(member_of);
@@ -165,16 +165,16 @@ impl Members {
     }
 
     /// This server's card for the server with this id and directory.
-    fn card_for(&self, id: MemberId, store: &str) -> Card {
+    fn card_for(&self, id: MemberId, store: &str) -> PeerInfo {
         let has = self
             .group
             .progress()
             .into_iter()
             .find(|other| other.node == node_of(id))
             .and_then(|other| other.matched);
-        let Revision { history, index } = self.terms.ledger.revision();
+        let Revision { history, index } = self.terms.meta_log.revision();
         let unreached = *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner);
-        Card {
+        PeerInfo {
             id: self.me(),
             unreached_leader: unreached.filter(|(_, at)| at.elapsed() < CARD_LIFE).map(|(leader, _)| leader),
             revision: Revision { history: history.max(self.identity.history), index },
@@ -185,12 +185,12 @@ impl Members {
                 is_removed: self.roster().has_removed(id),
                 has_index: has.unwrap_or(0),
             },
-            ..Card::of_outsider(self.identity.store.clone(), self.address)
+            ..PeerInfo::of_outsider(self.identity.store.clone(), self.address)
         }
     }
 
     /// Takes the card of another server, and returns this one's.
-    pub fn meet(&self, card: Card) -> Card {
+    pub fn meet(&self, card: PeerInfo) -> PeerInfo {
         let own = self.card_for(card.id, &card.store);
         // Read before the log's end: a server that has the only vote by then has all that the sender can have had.
         let is_alone = self.is_alone();
@@ -242,7 +242,7 @@ impl Members {
                 self.terms.config.join.iter().filter(|address| **address != self.address.to_string());
             wanted.extend(others.map(|address| (address.clone(), self.card_for(MemberId::default(), ""))));
         }
-        for former in self.terms.ledger.peek(|state| state.former_members(unix_ms()).to_vec()) {
+        for former in self.terms.meta_log.peek(|state| state.former_members(unix_ms()).to_vec()) {
             if former != self.address && wanted.iter().all(|(address, _)| *address != former.to_string()) {
                 wanted.push((former.to_string(), self.card_for(MemberId::default(), "")));
             }
@@ -254,7 +254,7 @@ impl Members {
             .collect();
         let cluster = self.identity.cluster.parse::<ClusterId>().ok();
         let (peers, cluster) = (&*peers, cluster.as_ref());
-        let greet = |(address, card): (String, Card)| async move {
+        let greet = |(address, card): (String, PeerInfo)| async move {
             peers[&address].greet(cluster, card).await.map(|answer| self.meet(answer)).err()
         };
         join_all(wanted.into_iter().map(greet)).await.into_iter().flatten().collect()

@@ -1,7 +1,7 @@
 //! Calls of other metadata servers, and the message for a card.
 
 use crate::node::members::identity::Identity;
-use crate::node::members::peer_info::{Card, Receiver};
+use crate::node::members::peer_info::{PeerInfo, Receiver};
 use crate::state::members::MemberId;
 use crate::state::refusal::Refusal;
 use crate::storage::log::Revision;
@@ -35,7 +35,7 @@ impl Peer {
     ///
     /// # Errors
     /// If no server of this cluster answers there.
-    pub async fn greet(&self, cluster: Option<&ClusterId>, card: Card) -> Result<Card, Failure> {
+    pub async fn greet(&self, cluster: Option<&ClusterId>, card: PeerInfo) -> Result<PeerInfo, Failure> {
         let call = Call { cluster, repeat: Repeat::Harmless };
         let asked = self.0.ask(call, message_of(card), |channel, request| async move {
             MembersClient::new(channel).greet(request).await
@@ -52,7 +52,7 @@ impl Peer {
 /// # Errors
 /// If the leader refuses, or is not found.
 pub async fn join(others: Vec<String>, identity: &mut Identity, address: SocketAddr) -> Result<(), Failure> {
-    let card = message_of(Card::of_outsider(identity.store.clone(), address));
+    let card = message_of(PeerInfo::of_outsider(identity.store.clone(), address));
     let call = Call { cluster: None, repeat: Repeat::Harmless };
     let leader = Leader::new(others, JOIN_LIMIT);
     let reply = leader
@@ -64,7 +64,7 @@ pub async fn join(others: Vec<String>, identity: &mut Identity, address: SocketA
     Ok(())
 }
 
-pub(crate) fn message_of(card: Card) -> pb::MemberCard {
+pub(crate) fn message_of(card: PeerInfo) -> pb::MemberCard {
     pb::MemberCard {
         id: card.id.0,
         store_uuid: card.store,
@@ -82,7 +82,7 @@ pub(crate) fn message_of(card: Card) -> pb::MemberCard {
     }
 }
 
-pub(crate) fn card_of(card: pb::MemberCard) -> Result<Card, Refusal> {
+pub(crate) fn card_of(card: pb::MemberCard) -> Result<PeerInfo, Refusal> {
     if [&card.store_uuid, &card.version]
         .iter()
         .any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
@@ -92,7 +92,7 @@ pub(crate) fn card_of(card: pb::MemberCard) -> Result<Card, Refusal> {
         )));
     }
     let wrong = |_| Refusal::invalid(format!("address must be ip:port: address={:?}", card.address));
-    Ok(Card {
+    Ok(PeerInfo {
         address: card.address.parse().map_err(wrong)?,
         id: MemberId(card.id),
         store: card.store_uuid,

@@ -23,8 +23,8 @@ pub(crate) async fn end(call: &Call, error: Option<&str>, context: Option<&Conte
     // Entries would let an old copy of the metadata catch up with the revision by which it is found out.
     let may_log = logged.is_some() || context.may_decide().now_or_never() == Some(Ok(()));
     may_log
-        && context.ledger.peek(MetaState::format_level) >= LEVEL
-        && context.ledger.propose(Command::Audit(entry.into(), None)).await.is_ok()
+        && context.meta_log.peek(MetaState::format_level) >= LEVEL
+        && context.meta_log.propose(Command::Audit(entry.into(), None)).await.is_ok()
 }
 
 /// Does and records what a schedule has ordered.

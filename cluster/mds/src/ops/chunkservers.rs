@@ -85,7 +85,7 @@ impl Cluster {
         self.context.may_admit().await?;
         let admitted = self
             .context
-            .ledger
+            .meta_log
             .read(|state| admit(state, &self.context.topology(), &asked, caller, Instant::now()));
         let zone = admitted.await?.inspect_err(|refusal| {
             if refusal.kind == RefusalKind::Unavailable {
@@ -102,7 +102,7 @@ impl Cluster {
             election_max_ms,
             now_ms: unix_ms(),
         };
-        let id = match self.context.ledger.propose(command).await? {
+        let id = match self.context.meta_log.propose(command).await? {
             Answer::Chunkserver(id) => id,
             answer => {
                 return Err(Refusal::internal(format!(
@@ -128,13 +128,13 @@ impl Cluster {
         self.follow_level(level, heartbeat.newest_level).await?;
         let zone = zone.trim();
         check_address(address)?;
-        let known = self.context.ledger.read(|state| state.chunkserver(id).cloned()).await?;
+        let known = self.context.meta_log.read(|state| state.chunkserver(id).cloned()).await?;
         let Some(known) = known else {
-            if self.context.ledger.peek(|state| state.has_forgotten(id)) {
+            if self.context.meta_log.peek(|state| state.has_forgotten(id)) {
                 self.context.topology().unknown_came(id, address, Instant::now());
                 return Err(crate::state::replicas::forgotten(id));
             }
-            if !store_uuid.is_empty() && self.context.ledger.peek(MetaState::history) > 0 {
+            if !store_uuid.is_empty() && self.context.meta_log.peek(MetaState::history) > 0 {
                 let command = Command::AdoptChunkserver {
                     chunkserver: id,
                     store_uuid: store_uuid.clone(),
@@ -142,7 +142,7 @@ impl Cluster {
                     zone: if zone.is_empty() { DEFAULT_ZONE } else { zone }.to_owned(),
                     now_ms: unix_ms(),
                 };
-                self.context.ledger.propose(command).await?;
+                self.context.meta_log.propose(command).await?;
                 tracing::warn!(%id, address, "chunkserver registered after the restored backup was made, and is added again");
                 return Err(Refusal::unavailable("the chunkserver was added again, repeat the report"));
             }
@@ -158,15 +158,15 @@ impl Cluster {
         }
         if known.address.as_ref() != Some(address) {
             caller.is_reached_at(address)?;
-            let is_free = self.context.ledger.peek(|state| {
+            let is_free = self.context.meta_log.peek(|state| {
                 is_free(state, &self.context.topology(), address, &known.store_uuid, Instant::now())
             });
             is_free.map_err(|refusal| Refusal::precondition(refusal.message))?;
             let moved = Command::MoveChunkserver { chunkserver: id, address: address.to_owned() };
-            self.context.ledger.propose(moved).await?;
+            self.context.meta_log.propose(moved).await?;
             tracing::info!(%id, address, "chunkserver moved");
         }
-        let kept = self.context.ledger.peek(|state| kept_zone(state, &known));
+        let kept = self.context.meta_log.peek(|state| kept_zone(state, &known));
         let zone = if zone.is_empty() { &kept } else { zone };
         // One that was removed because its disk hangs is not back yet.
         let hangs = heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
@@ -181,7 +181,7 @@ impl Cluster {
                 election_max_ms: 0,
                 now_ms: unix_ms(),
             };
-            self.context.ledger.propose(registered).await?;
+            self.context.meta_log.propose(registered).await?;
             match known.gone {
                 true => {
                     tracing::warn!(%id, "a removed chunkserver is back with its data: replicas not rebuilt elsewhere are used again")
@@ -204,7 +204,7 @@ impl Cluster {
         self.context.topology().judge_health(id, &self.context.config, Instant::now());
         self.context.has_reported();
         // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
-        self.context.ledger.peek(MetaState::require_recovered)?;
+        self.context.meta_log.peek(MetaState::require_recovered)?;
         self.learn(&leading).await;
         self.form_copysets().await;
         self.scrubs().report(id, scrub);
@@ -225,7 +225,7 @@ impl Cluster {
             let copysets = state.copysets().filter(|(_, copyset)| is_in(copyset)).count() as u32;
             state.chunkserver(id).map(|server| (server.gone, copysets))
         };
-        let Some((is_gone, copysets)) = self.context.ledger.read(look).await? else {
+        let Some((is_gone, copysets)) = self.context.meta_log.read(look).await? else {
             return Err(Refusal::not_found(format!("no such chunkserver: id={id}")));
         };
         let now = Instant::now();
@@ -243,7 +243,7 @@ impl Cluster {
             )));
         }
         if !is_gone {
-            self.context.ledger.propose(Command::LoseChunkserver { chunkserver: id }).await?;
+            self.context.meta_log.propose(Command::LoseChunkserver { chunkserver: id }).await?;
             tracing::warn!(%id, copysets, "chunkserver is removed, its replicas are rebuilt elsewhere");
         }
         Ok(copysets)
@@ -262,7 +262,7 @@ impl Cluster {
         }
         self.context.is_newest()?;
         let look = |state: &MetaState| volume.map(|name| state.volume_named(name).map(|volume| volume.id));
-        let found = self.context.ledger.read(look).await?;
+        let found = self.context.meta_log.read(look).await?;
         if let (Some(name), Some(None)) = (volume, found) {
             return Err(no_such_volume(name));
         }
@@ -285,7 +285,7 @@ impl Cluster {
         let servers = |state: &MetaState| -> Vec<ChunkserverId> {
             state.chunkservers().filter(|server| !server.gone).map(|server| server.id).collect()
         };
-        let servers = self.context.ledger.read(servers).await?;
+        let servers = self.context.meta_log.read(servers).await?;
         let topology = self.context.topology();
         // After a start of this server, others may only not have reported yet.
         let is_up = |id: &ChunkserverId| topology.is_up(*id, now) || topology.is_starting(now);
@@ -306,10 +306,10 @@ impl Cluster {
     /// Logs what leaders have reported if the state does not contain it. If that fails, the report is still accepted, because it will be
     /// repeated.
     async fn learn(&self, leading: &[ReplicaReport]) {
-        let commands = self.context.ledger.peek(|state| news(state, &self.context.topology(), leading));
+        let commands = self.context.meta_log.peek(|state| news(state, &self.context.topology(), leading));
         for command in commands {
             let name = command.name();
-            if let Err(refusal) = self.context.ledger.propose(command).await {
+            if let Err(refusal) = self.context.meta_log.propose(command).await {
                 tracing::warn!(command = name, %refusal, "could not record what a leader reported");
             }
         }
@@ -317,7 +317,7 @@ impl Cluster {
 
     fn orders(&self, id: ChunkserverId, has: Digests) -> Orders {
         let now = Instant::now();
-        self.context.ledger.peek(|state| {
+        self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             orders::orders(state, &topology, &self.transfers_in_flight(), id, has, &self.context.config, now)
         })
@@ -325,12 +325,12 @@ impl Cluster {
 
     /// Creates the copysets once enough chunkservers are up.
     pub async fn form_copysets(&self) {
-        if self.context.ledger.peek(MetaState::copyset_count) > 0 {
+        if self.context.meta_log.peek(MetaState::copyset_count) > 0 {
             return;
         }
         let _one_at_a_time = self.forming.lock().await;
         let now = Instant::now();
-        let sites = self.context.ledger.peek(|state| match state.copyset_count() {
+        let sites = self.context.meta_log.peek(|state| match state.copyset_count() {
             0 => sites(state, &self.context.topology(), now),
             _ => Vec::new(),
         });
@@ -351,7 +351,7 @@ impl Cluster {
         if let Err(refusal) = self.reach_initial_level().await {
             return tracing::warn!(%refusal, "could not raise the level of the new cluster");
         }
-        match self.context.ledger.propose(Command::CreateCopysets { copysets }).await {
+        match self.context.meta_log.propose(Command::CreateCopysets { copysets }).await {
             Ok(_) => tracing::info!(count, chunkservers = sites.len(), "copysets created"),
             Err(refusal) if refusal.kind == RefusalKind::Conflict => {}
             Err(refusal) => tracing::warn!(%refusal, "could not create copysets"),

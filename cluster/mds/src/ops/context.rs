@@ -1,17 +1,17 @@
-//! State that all operations share: the ledger, the soft state and the configuration.
+//! State that all operations share: the meta log, the soft state and the configuration.
 //!
-//! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the ledger),
-//! topology, leases, transfers, crew, waiters, reports of hosts.
+//! Locks are held briefly and never across an await. Code that needs several locks takes them in this order: state (in the meta log),
+//! topology, leases, transfers, worker registry, waiters, reports of hosts.
 
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::hosts::reports::Reports;
 use crate::ops::session::lease::Leases;
 use crate::ops::session::waiters::Waiters;
-use crate::ops::tasks::worker_registry::Crew;
+use crate::ops::tasks::worker_registry::WorkerRegistry;
 use crate::scheduler::topology::Topology;
 use crate::state::refusal::Refusal;
-use crate::storage::log::{Ledger, Revision};
+use crate::storage::log::{MetaLog, Revision};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ impl Age {
 /// Shared by all operations of one term.
 pub struct Context {
     /// Replicated state.
-    pub ledger: Ledger,
+    pub meta_log: MetaLog,
     /// The configuration.
     pub config: Config,
     /// The metrics.
@@ -52,7 +52,7 @@ pub struct Context {
     pub recovery: crate::ops::recovery::Recovery,
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
-    crew: Mutex<Crew>,
+    worker_registry: Mutex<WorkerRegistry>,
     reports: Mutex<Reports>,
     waiters: Mutex<Waiters>,
     /// Notified of each report.
@@ -62,7 +62,7 @@ pub struct Context {
 
 impl Context {
     /// Starts with empty soft state.
-    pub fn new(ledger: Ledger, config: Config, metrics: Metrics, age: Arc<Age>) -> Self {
+    pub fn new(meta_log: MetaLog, config: Config, metrics: Metrics, age: Arc<Age>) -> Self {
         let now = Instant::now();
         let leases = Mutex::new(Leases::new(config.lease, now));
         let mut topology = Topology::new(config.down_after, now);
@@ -72,14 +72,14 @@ impl Context {
         let topology = Mutex::new(topology);
         Self {
             waiters: Mutex::new(Waiters::new(config.lease)),
-            ledger,
+            meta_log,
             config,
             metrics,
             recovery: Default::default(),
             leases,
             topology,
             reported: Notify::new(),
-            crew: Mutex::new(Crew::new(now)),
+            worker_registry: Mutex::new(WorkerRegistry::new(now)),
             reports: Mutex::new(Reports::new(now)),
             age,
         }
@@ -91,7 +91,7 @@ impl Context {
     /// # Errors
     /// `Unavailable`, with the remedy.
     pub fn seen(&self, revision: Revision) -> Result<(), Refusal> {
-        let own = self.ledger.revision();
+        let own = self.meta_log.revision();
         if revision > own && self.age.newer.set(revision).is_ok() {
             let refusal = outdated(revision, own);
             tracing::error!("{refusal}");
@@ -105,7 +105,7 @@ impl Context {
     /// # Errors
     /// `Unavailable`, with the remedy.
     pub fn is_newest(&self) -> Result<(), Refusal> {
-        self.age.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.ledger.revision())))
+        self.age.newer.get().map_or(Ok(()), |newer| Err(outdated(*newer, self.meta_log.revision())))
     }
 
     /// Waits until half of the chunkservers have reported, and none of them knew a newer state. Until then this server may run on an old
@@ -151,7 +151,7 @@ impl Context {
 
     /// How many chunkservers have reported, and how many there are.
     fn heard(&self) -> (usize, usize) {
-        self.ledger.peek(|state| {
+        self.meta_log.peek(|state| {
             let topology = self.topology();
             let servers = || state.chunkservers().filter(|server| !server.gone);
             (servers().filter(|server| topology.server(server.id).is_some()).count(), servers().count())
@@ -175,8 +175,8 @@ impl Context {
     }
 
     /// Locks what is known of workers.
-    pub fn crew(&self) -> MutexGuard<'_, Crew> {
-        self.crew.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn worker_registry(&self) -> MutexGuard<'_, WorkerRegistry> {
+        self.worker_registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases of waiting gateways.

@@ -22,7 +22,7 @@ pub use certificates::Certified;
 pub use policy_sync::Orders;
 
 use crate::ops::context::Context;
-use crate::ops::leadership::Terms;
+use crate::ops::leadership::Leaderships;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::hosts::HostCommand;
@@ -53,7 +53,7 @@ pub trait MemberGroup: Send + Sync {
 
 /// The operations on hosts. They outlast a term, because the keys do.
 pub struct Hosts {
-    terms: Arc<Terms>,
+    terms: Arc<Leaderships>,
     members: Arc<dyn MemberGroup>,
     trust: Trust,
     /// The keys of the authorities.
@@ -66,14 +66,19 @@ pub struct Hosts {
 
 impl Hosts {
     /// Reads the keys. Others reach this server at `address`.
-    pub fn new(terms: Arc<Terms>, members: Arc<dyn MemberGroup>, trust: Trust, address: SocketAddr) -> Self {
+    pub fn new(
+        terms: Arc<Leaderships>,
+        members: Arc<dyn MemberGroup>,
+        trust: Trust,
+        address: SocketAddr,
+    ) -> Self {
         let keyring = Keyring::open(&terms.config.data_dir);
         Self { terms, members, trust, keyring, address, making: Default::default() }
     }
 
     /// Whether a caller gets the authorities' keys, as a metadata server or for an admin's backup.
     pub fn may_have_keys(&self, who: &Who, role: Role) -> bool {
-        self.terms.ledger.peek(|state| may_have_keys(state, who, role))
+        self.terms.meta_log.peek(|state| may_have_keys(state, who, role))
     }
 
     /// The addresses of the metadata servers, the leader's first.
@@ -103,7 +108,7 @@ fn internal(error: spline_trust::TrustError) -> Refusal {
 
 async fn log(context: &Context, command: HostCommand) -> Result<(), Refusal> {
     context.is_newest()?;
-    context.ledger.propose(Command::Hosts(Box::new(command))).await.map(drop)
+    context.meta_log.propose(Command::Hosts(Box::new(command))).await.map(drop)
 }
 
 /// The host for whose chunkservers a caller speaks. With `local_tls`, a caller that shows no certificate has none.
@@ -118,7 +123,7 @@ fn host_of<'a>(context: &Context, who: &'a Who) -> Option<&'a spline_trust::Host
 pub fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
     let other = context
-        .ledger
+        .meta_log
         .peek(|state| state.register().owners.get(&id.get()).filter(|owner| *owner != host).cloned());
     other.map_or(Ok(()), |owner| {
         context.metrics.hosts.refused("owner");
@@ -135,7 +140,7 @@ pub fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<()
 /// `Unavailable`.
 pub async fn claim(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
-    let is_free = context.ledger.peek(|state| {
+    let is_free = context.meta_log.peek(|state| {
         let register = state.register();
         !register.owners.contains_key(&id.get())
             && register.hosts.contains_key(host)

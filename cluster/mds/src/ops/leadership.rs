@@ -15,7 +15,7 @@ use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::members::Settings;
 use crate::state::refusal::Refusal;
-use crate::storage::log::Ledger;
+use crate::storage::log::MetaLog;
 use spline_types::Level;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The operations of one term, with their soft state.
-pub struct Term {
+pub struct Leadership {
     /// What they share.
     pub context: Arc<Context>,
     /// Operations on volumes.
@@ -40,7 +40,7 @@ pub struct Term {
     pub cluster: Cluster,
 }
 
-impl Term {
+impl Leadership {
     fn new(context: Arc<Context>) -> Self {
         let snapshots = Snapshots::new(Arc::clone(&context));
         Self {
@@ -55,7 +55,7 @@ impl Term {
 }
 
 struct Running {
-    term: Arc<Term>,
+    term: Arc<Leadership>,
     number: u64,
     /// The stored settings with which it began. Other ones begin another term.
     settings: Settings,
@@ -63,9 +63,9 @@ struct Running {
 }
 
 /// Begins and ends the terms of this server.
-pub struct Terms {
+pub struct Leaderships {
     /// Replicated state.
-    pub ledger: Ledger,
+    pub meta_log: MetaLog,
     /// This server's configuration, without the cluster's settings.
     pub config: Config,
     /// The metrics.
@@ -75,22 +75,22 @@ pub struct Terms {
     running: Mutex<Option<Running>>,
 }
 
-impl Terms {
+impl Leaderships {
     /// Starts without a term.
-    pub fn new(ledger: Ledger, config: Config, metrics: Metrics) -> Self {
-        Self { ledger, config, metrics, age: Arc::default(), running: Mutex::default() }
+    pub fn new(meta_log: MetaLog, config: Config, metrics: Metrics) -> Self {
+        Self { meta_log, config, metrics, age: Arc::default(), running: Mutex::default() }
     }
 
     /// The present term. Must be called several times a second, or the term ends.
     ///
     /// # Errors
     /// `Unavailable` if this server does not lead.
-    pub async fn current(&self) -> Result<Arc<Term>, Refusal> {
-        let number = self.ledger.term().await.inspect_err(|_| {
+    pub async fn current(&self) -> Result<Arc<Leadership>, Refusal> {
+        let number = self.meta_log.term().await.inspect_err(|_| {
             self.running().take_if(|running| running.checked.elapsed() >= PAUSE_MAX);
         })?;
         self.reach_oldest_level().await?;
-        self.ledger.peek(|state| {
+        self.meta_log.peek(|state| {
             let mut slot = self.running();
             if let Some(running) = slot.as_mut()
                 && running.number >= number
@@ -101,9 +101,13 @@ impl Terms {
                 return Ok(Arc::clone(&running.term));
             }
             let config = self.config.in_effect(state).map_err(Refusal::internal)?;
-            let context =
-                Context::new(self.ledger.within(number), config, self.metrics.clone(), Arc::clone(&self.age));
-            let term = Arc::new(Term::new(Arc::new(context)));
+            let context = Context::new(
+                self.meta_log.within(number),
+                config,
+                self.metrics.clone(),
+                Arc::clone(&self.age),
+            );
+            let term = Arc::new(Leadership::new(Arc::new(context)));
             *slot = Some(Running {
                 term: Arc::clone(&term),
                 number,
@@ -116,7 +120,7 @@ impl Terms {
     }
 
     /// The last term, which may be over. For notes that decide nothing.
-    pub fn last(&self) -> Option<Arc<Term>> {
+    pub fn last(&self) -> Option<Arc<Leadership>> {
         self.running().as_ref().map(|running| Arc::clone(&running.term))
     }
 
@@ -126,14 +130,14 @@ impl Terms {
 
     /// Raises the cluster's level to the oldest whose formats this build writes.
     async fn reach_oldest_level(&self) -> Result<(), Refusal> {
-        let (level, oldest) = (self.ledger.peek(MetaState::level), Level::oldest());
+        let (level, oldest) = (self.meta_log.peek(MetaState::level), Level::oldest());
         if level < oldest {
             tracing::info!(%level, now = %oldest, "raising the cluster's level: this build does not write the formats of the old one");
             if let Err(refusal) =
-                self.ledger.propose(Command::RaiseLevel { level: oldest, force: false }).await
+                self.meta_log.propose(Command::RaiseLevel { level: oldest, force: false }).await
             {
                 tracing::warn!(%refusal, "their guests wait until that is done");
-                self.ledger.propose(Command::RaiseLevel { level: oldest, force: true }).await?;
+                self.meta_log.propose(Command::RaiseLevel { level: oldest, force: true }).await?;
             }
         }
         Ok(())

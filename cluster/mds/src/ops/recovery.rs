@@ -163,14 +163,14 @@ fn named(ids: &[impl Display]) -> String {
 /// `Unavailable`.
 pub async fn attend(context: &Arc<Context>, number: u64, holdings: Holdings) -> Result<Question, Refusal> {
     context.is_newest()?;
-    let census = context.ledger.peek(|state| context.recovery.round(state).number);
+    let census = context.meta_log.peek(|state| context.recovery.round(state).number);
     if census == 0 || census != number {
         return Ok(Question { census, ..Question::default() });
     }
-    for step in context.ledger.peek(|state| holdings.steps(state, unix_ms())) {
+    for step in context.meta_log.peek(|state| holdings.steps(state, unix_ms())) {
         log(context, step).await?;
     }
-    Ok(context.ledger.peek(|state| {
+    Ok(context.meta_log.peek(|state| {
         let mut round = context.recovery.round(state);
         if round.number != census {
             return Question { census: round.number, ..Question::default() };
@@ -191,11 +191,11 @@ pub async fn attend(context: &Arc<Context>, number: u64, holdings: Holdings) -> 
 /// `Unavailable`, also for a testimony that names a copyset which the census has not found yet.
 pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal> {
     context.is_newest()?;
-    if claims.is_empty() || context.ledger.peek(|state| state.restored().is_none()) {
+    if claims.is_empty() || context.meta_log.peek(|state| state.restored().is_none()) {
         return Ok(());
     }
     let mut told = claims.iter().flat_map(|claim| &claim.testimony);
-    let is_early = context.ledger.peek(|state| told.any(|told| state.is_early(told)));
+    let is_early = context.meta_log.peek(|state| told.any(|told| state.is_early(told)));
     log(context, Step::Claims(claims)).await?;
     match is_early {
         false => Ok(()),
@@ -212,14 +212,14 @@ pub async fn claim(context: &Context, claims: Vec<Claim>) -> Result<(), Refusal>
 pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
     let recovery = &context.recovery;
     let concluded = recovery.concluded.notified();
-    context.ledger.peek(|state| {
+    context.meta_log.peek(|state| {
         let mut round = recovery.round(state);
         if !round.only.contains(&volume) {
             round.next.insert(volume);
         }
     });
     let late = tokio::time::timeout(RECOUNT_PATIENCE, concluded).await.err();
-    let why = late.and_then(|_| context.ledger.peek(|state| recovery.warning(state)));
+    let why = late.and_then(|_| context.meta_log.peek(|state| recovery.warning(state)));
     why.map_or(Ok(()), |why| Err(Refusal::unavailable(why)))
 }
 
@@ -229,7 +229,7 @@ pub async fn recount(context: &Context, volume: VolumeId) -> Result<(), Refusal>
 /// `Precondition` if nobody is missing, or has had the time to answer.
 pub async fn accept_loss(context: &Arc<Context>, is_confirmed: bool) -> Result<Loss, Refusal> {
     context.is_newest()?;
-    let (number, loss) = context.ledger.peek(|state| {
+    let (number, loss) = context.meta_log.peek(|state| {
         let (round, left) = (context.recovery.round(state), grace_left(context, state));
         // A complete census ends with the next call of a chunkserver, unless there is none.
         if round.number == 0 || (round.census.missing(state).is_empty() && !round.census.heard().is_empty()) {
@@ -274,7 +274,7 @@ async fn conclude_complete(context: Arc<Context>, number: u64) {
 
 /// Logs the result of census `number`, unless that has been done.
 async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Result<(), Refusal> {
-    let steps = context.ledger.peek(|state| {
+    let steps = context.meta_log.peek(|state| {
         let round = context.recovery.round(state);
         (round.number == number).then(|| round.census.conclude(state, context.config.replicas))
     });
@@ -282,7 +282,7 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
     for step in given_up.into_iter().chain(steps) {
         log(context, step).await?;
     }
-    context.ledger.peek(|state| {
+    context.meta_log.peek(|state| {
         let mut round = context.recovery.round(state);
         match round.only.len() {
             0 => tracing::info!(
@@ -308,7 +308,7 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
 }
 
 async fn log(context: &Context, step: Step) -> Result<(), Refusal> {
-    context.ledger.propose(Command::Recover { step, now_ms: unix_ms() }).await.map(drop)
+    context.meta_log.propose(Command::Recover { step, now_ms: unix_ms() }).await.map(drop)
 }
 
 #[cfg(test)]

@@ -111,9 +111,9 @@ impl Sessions {
     ) -> Result<Volume, Refusal> {
         check_gateway(gateway)?;
         self.context.may_decide().await?;
-        self.context.ledger.peek(|state| restored::may_open(state, name, known))?;
+        self.context.meta_log.peek(|state| restored::may_open(state, name, known))?;
         for _ in 0..OPEN_ROUNDS {
-            let read = self.context.ledger.read(|state| {
+            let read = self.context.meta_log.read(|state| {
                 let volume = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
                 is_known(volume, known)?;
                 check(state, volume)?;
@@ -140,7 +140,7 @@ impl Sessions {
     ) -> Result<Opened, Refusal> {
         for _ in 0..OPEN_ROUNDS {
             let volume = self.checked(name, gateway, known, &check).await?;
-            let is_old = self.context.ledger.peek(|state| state.predates_restore(&volume));
+            let is_old = self.context.meta_log.peek(|state| state.predates_restore(&volume));
             let command = Command::OpenSession {
                 volume: volume.id,
                 epoch: volume.epoch,
@@ -148,7 +148,7 @@ impl Sessions {
                 resumes,
                 now_ms: unix_ms(),
             };
-            match self.context.ledger.propose(command).await {
+            match self.context.meta_log.propose(command).await {
                 // The previous session may have been closed since the check, because closing does not change the epoch. Then `given_back`
                 // is false without need, which does no harm.
                 Ok(Answer::Epoch(epoch)) => {
@@ -204,7 +204,7 @@ impl Sessions {
         segments_known: Option<u32>,
     ) -> Result<Opened, Refusal> {
         let lease = self.context.config.lease;
-        let read = self.context.ledger.read(|state| {
+        let read = self.context.meta_log.read(|state| {
             let volume = state.volume(id)?;
             let info = VolumeInfo { lease_left: lease, ..VolumeInfo::of(state, volume) };
             let (mut layers, mut segments) = (Vec::new(), Vec::new());
@@ -228,9 +228,9 @@ impl Sessions {
         gateway: &Gateway,
         sessions: &[(VolumeId, Epoch)],
     ) -> Result<Vec<Renewed>, Refusal> {
-        let claims = self.context.ledger.peek(|state| restored::claims(state, gateway, sessions));
+        let claims = self.context.meta_log.peek(|state| restored::claims(state, gateway, sessions));
         recovery::claim(&self.context, claims).await?;
-        let judged = self.context.ledger.read(|state| {
+        let judged = self.context.meta_log.read(|state| {
             let judge = |(id, epoch): &(VolumeId, Epoch)| match state.volume(*id) {
                 Some(volume)
                     if volume.epoch == *epoch
@@ -263,7 +263,7 @@ impl Sessions {
     /// # Errors
     /// `Unavailable`.
     pub async fn close(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
-        self.context.ledger.propose(Command::CloseSession { volume: id, epoch }).await?;
+        self.context.meta_log.propose(Command::CloseSession { volume: id, epoch }).await?;
         self.context.leases().forget(id, epoch);
         tracing::info!(volume = %id, %epoch, "session closed");
         Ok(())
@@ -282,11 +282,11 @@ impl Sessions {
     ) -> Result<Vec<CopysetId>, Refusal> {
         self.context.may_decide().await?;
         self.context
-            .ledger
+            .meta_log
             .peek(|state| restored::may_allocate(&self.context.recovery, state, (id, epoch), index))?;
         let now = Instant::now();
         let needed = self.context.config.chunkservers_needed();
-        let placed = self.context.ledger.read(|state| match state.segment(id, index) {
+        let placed = self.context.meta_log.read(|state| match state.segment(id, index) {
             // Log the command even if the segment is allocated, because `apply` checks the epoch.
             Some(_) => Ok(Vec::new()),
             None => self.allocator.place(state, &self.context.topology(), needed, now),
@@ -294,7 +294,7 @@ impl Sessions {
         let copysets = placed.await??;
         match self
             .context
-            .ledger
+            .meta_log
             .propose(Command::AllocateSegment { volume: id, epoch, index, copysets })
             .await?
         {

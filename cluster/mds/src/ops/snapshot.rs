@@ -41,7 +41,7 @@ const NEEDS_NAMED_MAX: usize = 8;
 pub struct Snapshots {
     context: Arc<Context>,
     volumes: Volumes,
-    board: Arc<cut_coordinator::Board>,
+    board: Arc<cut_coordinator::CutCoordinator>,
     readers: Arc<Mutex<Readers>>,
     /// Held from the choice of snapshots to bury until that is logged.
     burying: Arc<tokio::sync::Mutex<()>>,
@@ -86,7 +86,7 @@ impl Snapshots {
         // At once, so that a volume at its limit has room for the next one.
         self.bury().await;
         let mut needs: Vec<_> =
-            self.context.ledger.peek(|state| state.needs(id).take(NEEDS_NAMED_MAX).collect());
+            self.context.meta_log.peek(|state| state.needs(id).take(NEEDS_NAMED_MAX).collect());
         needs.extend(
             self.readers().is_read(id, Instant::now()).then(|| "an export or another reader".to_owned()),
         );
@@ -106,12 +106,12 @@ impl Snapshots {
             ))
         })?;
         require_unused(&info, force)?;
-        self.context.ledger.peek(|state| require_heard(state, &info.volume, force))?;
+        self.context.meta_log.peek(|state| require_heard(state, &info.volume, force))?;
         let is_counted = |state: &MetaState| {
             !restored::is_unheard(state, &info.volume)
                 || self.context.recovery.has_counted(state, id.volume, Instant::now())
         };
-        if !self.context.ledger.peek(is_counted) {
+        if !self.context.meta_log.peek(is_counted) {
             // As for an open: the order must reach every copyset that has data.
             recovery::recount(&self.context, id.volume).await?;
         }
@@ -126,7 +126,7 @@ impl Snapshots {
     /// # Errors
     /// As [`MetaState::snapshot_named`].
     pub async fn id_of(&self, name: &VolumeName) -> Result<SnapshotId, Refusal> {
-        self.context.ledger.read(|state| state.snapshot_named(name).map(|(id, _)| id)).await?
+        self.context.meta_log.read(|state| state.snapshot_named(name).map(|(id, _)| id)).await?
     }
 
     /// Gives a reader a lease on a snapshot, or renews it.
@@ -134,7 +134,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound` if it is dead for sure. `Unavailable` in any doubt, so that guests wait.
     pub async fn keep(&self, id: SnapshotId, reader: Reader) -> Result<(), Refusal> {
-        let kept = self.context.ledger.read(|state| {
+        let kept = self.context.meta_log.read(|state| {
             let granted = state.ready(id).map(|_| self.readers().grant(id, reader, Instant::now()));
             state.require_recovered().and(granted)
         });
@@ -152,11 +152,11 @@ impl Snapshots {
 
     async fn may_change(&self, what: &str) -> Result<(), Refusal> {
         self.context.may_decide().await?;
-        self.context.ledger.read(|state| state.require_snapshots(what)).await?
+        self.context.meta_log.read(|state| state.require_snapshots(what)).await?
     }
 
     async fn log(&self, command: SnapshotCommand) -> Result<(), Refusal> {
-        self.context.ledger.propose(Command::Snapshots(command)).await.map(drop)
+        self.context.meta_log.propose(Command::Snapshots(command)).await.map(drop)
     }
 
     fn readers(&self) -> MutexGuard<'_, Readers> {

@@ -25,7 +25,7 @@ use crate::state::MetaState;
 use crate::state::command::{Answer, Command, Outcome};
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Address, AgendaCommand, Attempt, Location, RowId, Stage, Task, Work};
+use crate::state::task_table::{Address, Attempt, Location, RowId, Stage, Task, TaskCommand, Work};
 use spline_types::VolumeName;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -70,20 +70,24 @@ impl Tasks {
         self.may_change("a flatten").await?;
         let volume = self.volume(name).await?;
         match volume.lineage.layered {
-            true => self.add(AgendaCommand::Start(Work::Flatten(volume.id))).await.map(Some),
+            true => self.add(TaskCommand::Start(Work::Flatten(volume.id))).await.map(Some),
             false => Ok(None),
         }
     }
 
     /// A task with its newest progress.
     pub async fn get(&self, id: RowId) -> Result<Task, Refusal> {
-        self.context.ledger.read(|state| Ok(self.completed(state, id, state.agenda().task(id)?))).await?
+        self.context
+            .meta_log
+            .read(|state| Ok(self.completed(state, id, state.task_table().task(id)?)))
+            .await?
     }
 
     /// The open tasks, and perhaps the history, the oldest first.
     pub async fn list(&self, with_ended: bool) -> Result<Vec<(RowId, Task)>, Refusal> {
-        let all = self.context.ledger.read(|state| {
-            let tasks = state.agenda().ended.iter().filter(|_| with_ended).chain(&state.agenda().open);
+        let all = self.context.meta_log.read(|state| {
+            let tasks =
+                state.task_table().ended.iter().filter(|_| with_ended).chain(&state.task_table().open);
             Vec::from_iter(tasks.map(|(id, task)| (*id, self.completed(state, *id, task))))
         });
         let mut all = all.await?;
@@ -94,21 +98,21 @@ impl Tasks {
     /// Cancels a task at once. That its worker runs on for a moment does no harm.
     pub async fn cancel(&self, id: RowId) -> Result<(), Refusal> {
         self.may_change("a task").await?;
-        self.log(AgendaCommand::Cancel(id)).await?;
+        self.log(TaskCommand::Cancel(id)).await?;
         tracing::info!(task = %id, "task cancelled, or its warning dismissed");
         Ok(())
     }
 
     /// Adds what only soft state has, and why it waits.
     fn completed(&self, state: &MetaState, id: RowId, task: &Task) -> Task {
-        let (mut task, crew) = (task.clone(), self.context.crew());
+        let (mut task, worker_registry) = (task.clone(), self.context.worker_registry());
         match task.stage {
             Stage::Running => {
                 let attempt = Attempt { task: id, number: task.attempt };
-                task.progress = crew.progress(attempt);
-                task.error = crew.stall(attempt).map_or(task.error, str::to_owned);
+                task.progress = worker_registry.progress(attempt);
+                task.error = worker_registry.stall(attempt).map_or(task.error, str::to_owned);
             }
-            Stage::Waiting if crew.is_missing(Instant::now()) => {
+            Stage::Waiting if worker_registry.is_missing(Instant::now()) => {
                 task.error = "no worker runs: start spline-worker".to_owned()
             }
             Stage::Waiting => task.error = state.obstacle(&task.work).unwrap_or(task.error),
@@ -119,18 +123,18 @@ impl Tasks {
 
     /// Comes before everything that is logged: at a lower level, an older build must be able to read the log.
     async fn may_change(&self, what: &str) -> Result<(), Refusal> {
-        self.context.ledger.read(|state| state.require_snapshots(what)).await??;
+        self.context.meta_log.read(|state| state.require_snapshots(what)).await??;
         self.context.may_decide().await
     }
 
-    async fn log(&self, change: AgendaCommand) -> Outcome {
-        let answer = self.context.ledger.propose(Command::Agenda(change.into(), unix_ms())).await?;
+    async fn log(&self, change: TaskCommand) -> Outcome {
+        let answer = self.context.meta_log.propose(Command::TaskTable(change.into(), unix_ms())).await?;
         self.news.notify_waiters();
         Ok(answer)
     }
 
     /// Logs a command that returns a row.
-    async fn add(&self, change: AgendaCommand) -> Result<RowId, Refusal> {
+    async fn add(&self, change: TaskCommand) -> Result<RowId, Refusal> {
         match self.log(change).await? {
             Answer::Row(id) => Ok(id),
             other => Err(Refusal::internal(format!("unexpected answer: answer={other:?}"))),
@@ -142,14 +146,14 @@ impl Tasks {
             return Err(Refusal::invalid(format!("name a volume, not a snapshot: name={name}")));
         }
         self.context
-            .ledger
+            .meta_log
             .read(|state| state.volume_named(name).cloned())
             .await?
             .ok_or_else(|| no_such_volume(name))
     }
 
     async fn store(&self, name: &str) -> Result<Location, Refusal> {
-        self.context.ledger.read(|state| state.agenda().store(name).cloned()).await?
+        self.context.meta_log.read(|state| state.task_table().store(name).cloned()).await?
     }
 
     async fn writable_store(&self, name: &str) -> Result<Location, Refusal> {
@@ -158,7 +162,7 @@ impl Tasks {
     }
 
     fn cluster(&self) -> String {
-        self.context.ledger.peek(|state: &MetaState| state.cluster().to_owned())
+        self.context.meta_log.peek(|state: &MetaState| state.cluster().to_owned())
     }
 
     fn is_over(&self) -> bool {

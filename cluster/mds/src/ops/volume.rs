@@ -9,7 +9,7 @@ use crate::state::MetaState;
 use crate::state::command::{Answer, Command};
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
-use crate::state::snapshots::{Errand, Fate, NewVolume, SnapshotCommand};
+use crate::state::snapshots::{Fate, NewVolume, PendingOrder, SnapshotCommand};
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName};
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub struct VolumeInfo {
     /// Length of the chain below it.
     pub layers: u32,
     /// The rollback that is under way, with the full name of its snapshot.
-    pub rollback: Option<(String, Errand)>,
+    pub rollback: Option<(String, PendingOrder)>,
 }
 
 impl VolumeInfo {
@@ -64,7 +64,9 @@ impl VolumeInfo {
             snapshots: state.listed_of(volume.id).count() as u32,
             parent: state.parent(volume),
             layers: state.layers(volume).count() as u32,
-            rollback: state.rollback(volume.id).map(|(to, errand)| (state.title(to), errand.clone())),
+            rollback: state
+                .rollback(volume.id)
+                .map(|(to, pending_order)| (state.title(to), pending_order.clone())),
         }
     }
 }
@@ -94,16 +96,16 @@ impl Volumes {
         if limits.is_limited() {
             self.may_limit().await?;
         }
-        self.context.ledger.read(check_count).await??;
+        self.context.meta_log.read(check_count).await??;
         let now_ms = unix_ms();
         let command = if provisional {
-            self.context.ledger.peek(|state| state.require_snapshots("an import"))?;
+            self.context.meta_log.peek(|state| state.require_snapshots("an import"))?;
             let new = NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
             Command::Snapshots(SnapshotCommand::CreateProvisional(new))
         } else {
             Command::CreateVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms }
         };
-        let answer = self.context.ledger.propose(command).await?;
+        let answer = self.context.meta_log.propose(command).await?;
         tracing::info!(%name, size, ?answer, "volume created");
         self.get(&name).await
     }
@@ -117,7 +119,7 @@ impl Volumes {
         after: Option<&VolumeName>,
         limit: usize,
     ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
-        let page = self.context.ledger.read(|state| {
+        let page = self.context.meta_log.read(|state| {
             let mut rows = state.volumes_after(after).map(|volume| VolumeInfo::of(state, volume));
             (rows.by_ref().take(limit).collect(), rows.next().is_some())
         });
@@ -130,7 +132,7 @@ impl Volumes {
     /// # Errors
     /// `NotFound`.
     pub async fn get(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
-        let row = self.context.ledger.read(|state| {
+        let row = self.context.meta_log.read(|state| {
             let row = state.volume_named(name).map(|volume| VolumeInfo::of(state, volume));
             // A restored copy may only not know it yet.
             row.ok_or_else(|| state.require_recovered().err().unwrap_or_else(|| no_such_volume(name)))
@@ -144,7 +146,7 @@ impl Volumes {
     /// # Errors
     /// `NotFound`.
     pub async fn get_by_id(&self, id: VolumeId) -> Result<VolumeInfo, Refusal> {
-        let row = self.context.ledger.read(|state| Some(VolumeInfo::of(state, state.volume(id)?))).await?;
+        let row = self.context.meta_log.read(|state| Some(VolumeInfo::of(state, state.volume(id)?))).await?;
         self.complete(Vec::from_iter(row))
             .pop()
             .ok_or_else(|| Refusal::not_found(format!("volume was deleted meanwhile: id={id}")))
@@ -158,7 +160,7 @@ impl Volumes {
         self.context.may_decide().await?;
         let volume = self.get(name).await?.volume;
         check_size(size, volume.block_size)?;
-        self.context.ledger.propose(Command::ResizeVolume { volume: volume.id, size }).await?;
+        self.context.meta_log.propose(Command::ResizeVolume { volume: volume.id, size }).await?;
         tracing::info!(%name, size, "volume resized");
         self.get(name).await
     }
@@ -177,13 +179,13 @@ impl Volumes {
         self.may_limit().await?;
         let volume = self.get(name).await?.volume.id;
         tracing::info!(%name, %changes, "volume's limits change");
-        self.context.ledger.propose(Command::SetLimits { volume, changes }).await?;
+        self.context.meta_log.propose(Command::SetLimits { volume, changes }).await?;
         self.get(name).await
     }
 
     /// Refuses while the cluster may have gateways that do not keep limits.
     async fn may_limit(&self) -> Result<(), Refusal> {
-        let level = self.context.ledger.read(MetaState::level).await?;
+        let level = self.context.meta_log.read(MetaState::level).await?;
         match level >= Level::NAMED {
             true => Ok(()),
             false => Err(Refusal::precondition(format!(
@@ -211,7 +213,7 @@ impl Volumes {
         require_unused(&info, force)?;
         let volume = info.volume;
         self.context
-            .ledger
+            .meta_log
             .propose(Command::RenameVolume { volume: volume.id, name: new_name.clone() })
             .await?;
         tracing::info!(%name, %new_name, "volume renamed");
@@ -228,11 +230,12 @@ impl Volumes {
         require_unused(&info, force)?;
         let volume = info.volume;
         // Before that level there are no snapshots, and an older build may have to read the command.
-        let command = match fate.filter(|_| self.context.ledger.peek(MetaState::level) >= Level::SNAPSHOTS) {
+        let command = match fate.filter(|_| self.context.meta_log.peek(MetaState::level) >= Level::SNAPSHOTS)
+        {
             Some(fate) => Command::Snapshots(SnapshotCommand::DeleteVolume(volume.id, volume.epoch, fate)),
             None => Command::DeleteVolume { volume: volume.id, epoch: volume.epoch },
         };
-        let answer = self.context.ledger.propose(command).await?;
+        let answer = self.context.meta_log.propose(command).await?;
         debug_assert_eq!(answer, Answer::Done);
         self.context.leases().forget(volume.id, volume.epoch);
         tracing::info!(%name, id = %volume.id, "volume deleted");

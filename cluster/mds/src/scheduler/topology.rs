@@ -147,7 +147,7 @@ impl Topology {
     /// Stores the report of a chunkserver.
     pub fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
         self.report_replicas(id, &mut heartbeat, now);
-        // A restart makes a chunkserver forget what it has found, but mends nothing.
+        // A restart makes a chunkserver forget what it has found, but repairs nothing.
         if !heartbeat.unsound.is_complete {
             let (before, found) = (self.unsound(id), &mut heartbeat.unsound);
             (found.blocks, found.chunks) = (found.blocks.max(before.blocks), found.chunks.max(before.chunks));

@@ -64,7 +64,7 @@ impl pb::activity_server::Activity for Service {
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
         let (who, report) = (Who::of(&request), request.into_inner());
         let context = &self.term().await?.context;
-        let waits = context.ledger.peek(|state| waits_of_older_build(state, &report));
+        let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
         if !waits.is_empty() {
             let (gateway, host) = (legible(report.gateway.clone()), host_of(&who));
             let report = GatewayReport { gateway, host, waits, relayed: Vec::new(), is_older: true };
@@ -124,7 +124,7 @@ impl pb::activity_server::Activity for Service {
                 let silent = if settled { silent(state, &gateways) } else { Vec::new() };
                 (disks(state, &context.topology(), &reports, now), silent)
             };
-            let (disks, silent_gateways) = context.ledger.read(look).await?;
+            let (disks, silent_gateways) = context.meta_log.read(look).await?;
             Ok(pb::TopReply {
                 settled,
                 disks,

@@ -25,7 +25,7 @@ impl pb::audit_server::Audit for Service {
         let asked = request.into_inner();
         let term = self.term().await?;
         self.serve("audit.list", async {
-            let level = term.context.ledger.peek(MetaState::format_level);
+            let level = term.context.meta_log.peek(MetaState::format_level);
             if level < crate::storage::audit::LEVEL {
                 return Err(Refusal::precondition(format!(
                     "until `spline cluster upgrade`, the audit log is only in the journals of the metadata servers, see \
@@ -33,7 +33,7 @@ impl pb::audit_server::Audit for Service {
                     crate::storage::audit::LEVEL
                 )));
             }
-            page(&asked, &term.context.ledger.read(|state| rows(&asked, state)).await?)
+            page(&asked, &term.context.meta_log.read(|state| rows(&asked, state)).await?)
         })
         .await
     }

@@ -37,8 +37,8 @@ impl pb::backups_server::Backups for Service {
         self.serve("backups.list_stores", async {
             let stores = term
                 .context
-                .ledger
-                .read(|state| state.agenda().stores().map(|row| store(&row.location)).collect());
+                .meta_log
+                .read(|state| state.task_table().stores().map(|row| store(&row.location)).collect());
             Ok(pb::ListStoresReply { stores: stores.await? })
         })
         .await

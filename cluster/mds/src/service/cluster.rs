@@ -51,7 +51,7 @@ impl pb::cluster_server::Cluster for Service {
         self.serve("cluster.register", async {
             let is_named =
                 |store: &String| *store == asked.store_uuid || Some(store) == asked.replaces.as_ref();
-            let named: Vec<_> = term.context.ledger.peek(|state| {
+            let named: Vec<_> = term.context.meta_log.peek(|state| {
                 state
                     .chunkservers()
                     .filter(|server| is_named(&server.store_uuid))
@@ -63,7 +63,7 @@ impl pb::cluster_server::Cluster for Service {
             hosts::claim(&term.context, &who, id).await?;
             term.cluster.form_copysets().await;
             let (cluster_id, level) =
-                term.context.ledger.peek(|state| (state.cluster().to_owned(), state.level()));
+                term.context.meta_log.peek(|state| (state.cluster().to_owned(), state.level()));
             Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })
         })
         .await
@@ -115,8 +115,8 @@ impl pb::cluster_server::Cluster for Service {
             hosts::claim(&term.context, &who, id).await?;
             // Not reached during a recovery, when lists may lack snapshots.
             let era_orders = term.snapshots.exchange(&led, done).await;
-            let now = term.context.ledger.revision();
-            let level = term.context.ledger.peek(MetaState::level).get();
+            let now = term.context.meta_log.revision();
+            let level = term.context.meta_log.peek(MetaState::level).get();
             Ok(pb::HeartbeatReply {
                 history: now.history,
                 revision: now.index,
@@ -135,7 +135,7 @@ impl pb::cluster_server::Cluster for Service {
         self.serve("cluster.routes", async {
             let now = Instant::now();
             term.context
-                .ledger
+                .meta_log
                 .read(|state| {
                     super::recovery::confirmed(
                         &term.context,
@@ -228,7 +228,7 @@ fn scrub_report(report: pb::ScrubReport) -> Report {
         checked: report.checked_bytes,
         total: report.total_bytes,
         damaged: report.damaged_blocks,
-        mended: report.mended_blocks,
+        repaired: report.mended_blocks,
         differing: report.differing_chunks,
         uncompared: report.uncompared_chunks,
         unread: report.unread_bytes,
@@ -270,7 +270,7 @@ fn scrub_reply((asked, servers): (Check, Vec<(ChunkserverId, Stage, Report)>)) -
             checked_bytes: report.checked,
             total_bytes: report.total,
             damaged_blocks: report.damaged,
-            mended_blocks: report.mended,
+            mended_blocks: report.repaired,
             differing_chunks: report.differing,
             uncompared_chunks: report.uncompared,
             unread_bytes: report.unread,

@@ -40,7 +40,7 @@ impl pb::eras_server::Eras for Service {
                 None => term.snapshots.id_of(&name(&asked.name)?).await?,
             };
             term.snapshots.keep(id, Reader::Client(asked.reader)).await?;
-            term.context.ledger.peek(|state| opened(state, id, millis(term.context.config.lease)))
+            term.context.meta_log.peek(|state| opened(state, id, millis(term.context.config.lease)))
         })
         .await
     }

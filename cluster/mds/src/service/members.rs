@@ -18,7 +18,7 @@ impl pb::members_server::Members for Service {
                 return Err(Refusal::invalid("store_uuid must not be empty"));
             }
             let MemberId(id) = self.members.join(&term.context, card).await?;
-            Ok(term.context.ledger.peek(|state| pb::JoinReply {
+            Ok(term.context.meta_log.peek(|state| pb::JoinReply {
                 id,
                 cluster_id: state.cluster().to_owned(),
                 history: state.history(),

@@ -2,7 +2,7 @@
 
 use super::volumes::volume;
 use super::{Service, millis, name};
-use crate::ops::leadership::Term;
+use crate::ops::leadership::Leadership;
 use crate::ops::session::{Opened, Renewed};
 use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 impl Service {
     /// As [`Service::term`], with the request's message. A follower first notes whether the gateway misses the leader.
-    async fn term_for_gateway<T>(&self, request: Request<T>) -> Result<(Arc<Term>, T), Status> {
+    async fn term_for_gateway<T>(&self, request: Request<T>) -> Result<(Arc<Leadership>, T), Status> {
         self.members.note_unreached(&unreached_in(request.metadata()));
         Ok((self.term().await?, request.into_inner()))
     }
@@ -107,7 +107,7 @@ impl pb::sessions_server::Sessions for Service {
                 }
             });
             let lease_ms = millis(term.context.config.lease);
-            let Revision { history, index: revision } = term.context.ledger.revision();
+            let Revision { history, index: revision } = term.context.meta_log.revision();
             Ok(pb::RenewSessionsReply { lease_ms, sessions: renewed.collect(), history, revision })
         })
         .await
@@ -155,7 +155,7 @@ struct Opener {
 }
 
 impl Opener {
-    fn of(term: &Term, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
+    fn of(term: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
         term.context.seen(Revision { history: asked.history, index: asked.revision })?;
         Ok(Self {
             name: name(&asked.volume)?,
@@ -167,8 +167,8 @@ impl Opener {
 }
 
 /// The segments have the form of `level`: the first one names the copyset of every chunk.
-fn reply(term: &Term, opened: &Opened, level: Level) -> pb::OpenSessionReply {
-    let now = term.context.ledger.revision();
+fn reply(term: &Leadership, opened: &Opened, level: Level) -> pb::OpenSessionReply {
+    let now = term.context.meta_log.revision();
     pb::OpenSessionReply {
         volume: Some(volume(&opened.info)),
         epoch: opened.epoch.get(),

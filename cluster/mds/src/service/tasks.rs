@@ -1,7 +1,7 @@
 //! The services `Tasks` and `Schedules`. For the command line and orchestrators.
 
 use super::{Service, name};
-use crate::ops::leadership::Term;
+use crate::ops::leadership::Leadership;
 use crate::ops::tasks::schedules::ShownSchedule;
 use crate::ops::tasks::worker_registry::Worker;
 use crate::state::refusal::Refusal;
@@ -39,8 +39,12 @@ impl pb::tasks_server::Tasks for Service {
                 .into_iter()
                 .map(|(id, row)| task(&term, id, row))
                 .collect();
-            let workers =
-                term.context.crew().living(Instant::now()).map(|(_, living)| worker(living)).collect();
+            let workers = term
+                .context
+                .worker_registry()
+                .living(Instant::now())
+                .map(|(_, living)| worker(living))
+                .collect();
             Ok(pb::ListTasksReply { tasks, workers })
         })
         .await
@@ -100,16 +104,16 @@ impl pb::schedules_server::Schedules for Service {
 }
 
 /// The message for a task as it is now.
-pub(super) async fn shown(term: &Term, id: RowId) -> Result<pb::Task, Refusal> {
+pub(super) async fn shown(term: &Leadership, id: RowId) -> Result<pb::Task, Refusal> {
     Ok(task(term, id, term.tasks.get(id).await?))
 }
 
-pub(super) async fn shown_if_any(term: &Term, id: Option<RowId>) -> Result<Option<pb::Task>, Refusal> {
+pub(super) async fn shown_if_any(term: &Leadership, id: Option<RowId>) -> Result<Option<pb::Task>, Refusal> {
     let Some(id) = id else { return Ok(None) };
     shown(term, id).await.map(Some)
 }
 
-fn task(term: &Term, id: RowId, task: Task) -> pb::Task {
+fn task(term: &Leadership, id: RowId, task: Task) -> pb::Task {
     let Progress { done, total, read, sent } = task.progress;
     let Findings { base, mismatch, objects, removed_bytes, damaged_objects, hurt, archived_objects } =
         task.findings;
@@ -135,7 +139,7 @@ fn task(term: &Term, id: RowId, task: Task) -> pb::Task {
         store: task.work.store().unwrap_or_default().to_owned(),
         backup: task.work.backup().map(|backup| backup.address.id.clone()).unwrap_or_default(),
         outcome: (task.stage == Stage::Done).then_some(outcome),
-        stalled: task.stage == Stage::Running && term.context.crew().stall(attempt).is_some(),
+        stalled: task.stage == Stage::Running && term.context.worker_registry().stall(attempt).is_some(),
     }
 }
 

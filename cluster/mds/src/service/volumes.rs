@@ -146,10 +146,10 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         snapshots: info.snapshots,
         parent: info.parent.clone().unwrap_or_default(),
         layers: info.layers,
-        rollback: info.rollback.as_ref().map(|(snapshot, errand)| pb::Rollback {
+        rollback: info.rollback.as_ref().map(|(snapshot, pending_order)| pb::Rollback {
             snapshot: snapshot.clone(),
-            copysets: errand.copysets,
-            copysets_left: errand.left.len() as u32,
+            copysets: pending_order.copysets,
+            copysets_left: pending_order.left.len() as u32,
         }),
     }
 }

@@ -36,7 +36,7 @@ impl pb::workers_server::Workers for Service {
             let stopped =
                 |Attempt { task, number }| pb::TaskAttempt { task: task.0, attempt: number, progress: None };
             Ok(pb::PollWorkReply {
-                orders: Vec::from_iter(term.context.ledger.peek(|state| order(state, begin?))),
+                orders: Vec::from_iter(term.context.meta_log.peek(|state| order(state, begin?))),
                 stop: stop.into_iter().map(stopped).collect(),
                 questions: questions.into_iter().map(question).collect(),
             })
@@ -80,7 +80,7 @@ impl pb::workers_server::Workers for Service {
                 is_new: asked.is_new,
             };
             let answer = asked.failure.map(refusal).map_or(Ok(reply), Err);
-            term.context.crew().answer(asked.question, answer);
+            term.context.worker_registry().answer(asked.question, answer);
             Ok(pb::WorkReceipt {})
         })
         .await
@@ -94,11 +94,11 @@ impl pb::workers_server::Workers for Service {
         let term = self.term().await?;
         self.serve("workers.find_layer", async {
             let found =
-                term.context.ledger.read(|state| layer(state, VolumeId::new(asked.volume_id))).await?;
+                term.context.meta_log.read(|state| layer(state, VolumeId::new(asked.volume_id))).await?;
             if found.is_err() {
                 // Guests get errors for a layer that is gone, so an old copy must not say that.
                 term.context.may_decide().await?;
-                term.context.ledger.peek(MetaState::require_recovered)?;
+                term.context.meta_log.peek(MetaState::require_recovered)?;
             }
             found
         })
@@ -109,9 +109,9 @@ impl pb::workers_server::Workers for Service {
 /// Adds the living workers as the members of their copyset, if anybody may read from them.
 pub(super) fn with_workers(context: &Context, wanted: &[u32], mut reply: pb::RoutesReply) -> pb::RoutesReply {
     let copyset = CopysetId::WORKERS.get();
-    if wanted.contains(&copyset) || context.ledger.peek(|state| !state.agenda().pins.is_empty()) {
+    if wanted.contains(&copyset) || context.meta_log.peek(|state| !state.task_table().pins.is_empty()) {
         let mut members = Vec::new();
-        for (seat, worker) in context.crew().living(Instant::now()) {
+        for (seat, worker) in context.worker_registry().living(Instant::now()) {
             let (id, address) = (seat.get(), worker.address.to_string());
             members.push(id);
             reply.chunkservers.push(pb::ChunkserverAddress { id, address, store_uuid: String::new() });
@@ -125,9 +125,9 @@ pub(super) fn with_workers(context: &Context, wanted: &[u32], mut reply: pb::Rou
 
 fn layer(state: &MetaState, id: VolumeId) -> Result<pb::FindLayerReply, Refusal> {
     let gone = || Refusal::not_found(format!("no volume reads from this backup any more: layer={id}"));
-    let backup = state.agenda().layer(id).ok_or_else(gone)?;
+    let backup = state.task_table().layer(id).ok_or_else(gone)?;
     Ok(pb::FindLayerReply {
-        store: Some(store(state.agenda().store(&backup.store)?)),
+        store: Some(store(state.task_table().store(&backup.store)?)),
         backup: Some(address(backup)),
     })
 }
@@ -190,8 +190,8 @@ fn refusal(failure: pb::WorkFailure) -> Refusal {
 
 /// All that a worker needs for an attempt; `None` if that is void already.
 fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
-    let agenda = state.agenda();
-    let work = &agenda.attempted(attempt)?.work;
+    let task_table = state.task_table();
+    let work = &task_table.attempted(attempt)?.work;
     let told = match work.clone() {
         Work::Flatten(id) => {
             let segments = state.segments(id).map(|(index, segment)| pb::Segment {
@@ -212,7 +212,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         }),
         Work::Sweep { all_clusters, .. } => {
             let cluster = if all_clusters { "" } else { state.cluster() }.to_owned();
-            let running = agenda.backups().map(|(_, backup)| backup.address.id.clone()).collect();
+            let running = task_table.backups().map(|(_, backup)| backup.address.id.clone()).collect();
             Told::Sweep(pb::SweepWork {
                 filter: Some(pb::BackupAddress { cluster, ..Default::default() }),
                 running,
@@ -223,7 +223,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             percent,
         }),
     };
-    let store = state.store_finder()(work).and_then(|name| agenda.store(name).ok()).map(store);
+    let store = state.store_finder()(work).and_then(|name| task_table.store(name).ok()).map(store);
     Some(pb::TaskOrder { task: attempt.task.0, attempt: attempt.number, store, work: Some(told) })
 }
 

@@ -55,7 +55,8 @@ pub enum Command {
     /// Changes snapshots or clones. Not before version 6.
     Snapshots(crate::state::snapshots::SnapshotCommand),
     /// Changes tasks, backup stores or schedules, at this time in milliseconds since 1970. Not before version 6.
-    Agenda(Box<crate::state::task_table::AgendaCommand>, u64),
+    #[serde(rename = "agenda")]
+    TaskTable(Box<crate::state::task_table::TaskCommand>, u64),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not before version 6. Returns what that does.
     Audit(Box<crate::state::audit::Entry>, Option<Box<Command>>),
     /// All processes know the next level, so formats are written in its versions from now on. Returns `Done`.
@@ -300,7 +301,7 @@ pub enum Answer {
     Segment(#[serde(with = "ids")] Vec<CopysetId>),
     /// The chunkserver's id.
     Chunkserver(#[serde(with = "id")] ChunkserverId),
-    /// A row of the agenda.
+    /// A row of the task table.
     Row(crate::state::task_table::RowId),
 }
 
@@ -355,7 +356,7 @@ impl Command {
             Self::Members(_) => "members",
             Self::Hosts(_) => "hosts",
             Self::Snapshots(command) => command.name(),
-            Self::Agenda(command, _) => command.name(),
+            Self::TaskTable(command, _) => command.name(),
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

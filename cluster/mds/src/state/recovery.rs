@@ -41,8 +41,8 @@ impl MetaState {
         self.restore(now_ms);
         // The log starts anew, so two restores of one backup must differ in their history, even within a minute.
         self.counters.history = self.counters.history.max(now_ms);
-        // The rows of the agenda must count as old even if the clock was set back.
-        self.counters.history = self.counters.history.max(self.agenda.last().0.div_ceil(IDS_PER_MS));
+        // The rows of the task table must count as old even if the clock was set back.
+        self.counters.history = self.counters.history.max(self.task_table.last().0.div_ceil(IDS_PER_MS));
         for copyset in self.copysets.values_mut() {
             (copyset.replacing, copyset.changing) = (None, None);
         }

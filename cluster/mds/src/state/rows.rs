@@ -32,9 +32,11 @@ pub enum Key {
     /// A snapshot.
     Snapshot(SnapshotId),
     /// What copysets must do about a volume.
-    Errands(#[serde(with = "id")] VolumeId),
+    #[serde(rename = "errands")]
+    PendingOrders(#[serde(with = "id")] VolumeId),
     /// A task, a backup store, or the like.
-    Agenda(super::task_table::RowId),
+    #[serde(rename = "agenda")]
+    TaskTable(super::task_table::RowId),
     /// An entry of the audit log.
     Audit(u64),
 }
@@ -77,8 +79,8 @@ impl MetaState {
             .chain(self.chunkservers.keys().copied().map(Key::Chunkserver))
             .chain(self.copysets.keys().copied().map(Key::Copyset))
             .chain(self.snapshots.rows.keys().copied().map(Key::Snapshot))
-            .chain(self.snapshots.errands.keys().copied().map(Key::Errands))
-            .chain(self.agenda.keys())
+            .chain(self.snapshots.pending_orders.keys().copied().map(Key::PendingOrders))
+            .chain(self.task_table.keys())
             .chain(self.audit.keys())
     }
 
@@ -89,9 +91,9 @@ impl MetaState {
             Key::Hosts => self.register.exists().then(|| write(&self.register)),
             Key::Volume(id) => self.owner(id).map(write),
             Key::Snapshot(id) => self.snapshot(id).map(write),
-            Key::Errands(id) => self.snapshots.errands.get(&id).map(write),
+            Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
             Key::Audit(number) => self.audit.row(number),
-            Key::Agenda(id) => self.agenda.row(id).as_ref().map(write),
+            Key::TaskTable(id) => self.task_table.row(id).as_ref().map(write),
             Key::Segment(id, index) => {
                 Some(write(&SegmentRow(self.segment(id, index)?.written(self.format_level()))))
             }
@@ -117,9 +119,9 @@ impl MetaState {
             Key::Hosts => self.register = read(key, row)?,
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
-            Key::Errands(id) => self.put_errands(id, read(key, row)?),
+            Key::PendingOrders(id) => self.put_pending_orders(id, read(key, row)?),
             Key::Audit(number) => self.audit.put(number, &read(key, row)?, row),
-            Key::Agenda(id) => self.put_on_agenda(id, read(key, row)?),
+            Key::TaskTable(id) => self.put_task_row(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(turns) = read(key, row)?;
                 let segment = Segment::new(&turns)

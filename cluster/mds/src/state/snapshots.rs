@@ -14,7 +14,7 @@ mod record;
 
 pub use clones::Located;
 pub use command::{Cut, Done, Fate, NewClone, NewVolume, Part, SnapshotCommand, Turns};
-pub use record::{Errand, Layer, Lineage, Order, SegmentSet, Snapshot, SnapshotId, Source, Stage};
+pub use record::{Layer, Lineage, Order, PendingOrder, SegmentSet, Snapshot, SnapshotId, Source, Stage};
 
 use super::MetaState;
 use super::record::Volume;
@@ -29,11 +29,11 @@ use std::ops::{RangeBounds, RangeInclusive};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Snapshots {
     pub(super) rows: BTreeMap<SnapshotId, Snapshot>,
-    pub(super) errands: BTreeMap<VolumeId, Vec<Errand>>,
+    pub(super) pending_orders: BTreeMap<VolumeId, Vec<PendingOrder>>,
     /// Deleted volumes that still have snapshots.
     pub(super) retired: BTreeMap<VolumeId, Volume>,
     retired_names: BTreeSet<(VolumeName, VolumeId)>,
-    /// The errands by copyset.
+    /// The pending orders by copyset.
     owed: BTreeSet<(CopysetId, VolumeId)>,
     /// Layers and their clones.
     children: BTreeSet<(SnapshotId, VolumeId)>,

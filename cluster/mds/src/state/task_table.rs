@@ -1,4 +1,4 @@
-//! The agenda: tasks, backup stores, schedules, pins, and what is still to be cleared away in stores. One table has all of them.
+//! The task table: tasks, backup stores, schedules, pins, and what is still to be cleared away in stores. One table has all of them.
 //!
 //! Called by [`crate::state`]. Nothing of it is written before format 6. Must never know: which workers live, what a store contains.
 //!
@@ -12,7 +12,7 @@ mod schedules;
 mod stores;
 mod tasks;
 
-pub use command::{AgendaCommand, Ending};
+pub use command::{Ending, TaskCommand};
 pub use rows::{
     Address, Attempt, Backup, Chore, Findings, Location, Pin, Progress, RowId, Schedule, Stage, Store, Task,
     Work,
@@ -51,7 +51,7 @@ pub(super) enum Row {
 
 /// The rows, by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Agenda {
+pub struct TaskTable {
     last: Option<RowId>,
     /// The tasks that have not ended.
     pub open: BTreeMap<RowId, Task>,
@@ -68,7 +68,7 @@ pub struct Agenda {
     needed: BTreeSet<(SnapshotId, RowId)>,
 }
 
-impl Agenda {
+impl TaskTable {
     /// A task in any stage.
     pub fn task(&self, id: RowId) -> Result<&Task, Refusal> {
         let task = self.open.get(&id).or_else(|| self.ended.get(&id));
@@ -110,7 +110,7 @@ impl Agenda {
     pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
         let ids = self.open.keys().chain(self.ended.keys()).chain(self.stores.keys());
         let ids = ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.chores.keys());
-        ids.copied().chain(self.last.map(|_| COUNTER)).map(Key::Agenda)
+        ids.copied().chain(self.last.map(|_| COUNTER)).map(Key::TaskTable)
     }
 
     pub(super) fn row(&self, id: RowId) -> Option<Row> {
@@ -132,8 +132,8 @@ impl Backup {
 
 impl MetaState {
     /// Tasks, stores and schedules.
-    pub fn agenda(&self) -> &Agenda {
-        &self.agenda
+    pub fn task_table(&self) -> &TaskTable {
+        &self.task_table
     }
 
     /// Rows up to this id are from before the last restore of the metadata. Later ones begin above the ids that the copy does not know.
@@ -141,41 +141,41 @@ impl MetaState {
         RowId(self.history() * IDS_PER_MS)
     }
 
-    fn add_to_agenda(&mut self, row: Row) -> RowId {
-        let id = RowId(self.agenda.last().max(self.agenda_floor()).0 + 1);
-        self.put_on_agenda(COUNTER, Row::Last(id));
-        self.put_on_agenda(id, row);
+    fn add_task_row(&mut self, row: Row) -> RowId {
+        let id = RowId(self.task_table.last().max(self.agenda_floor()).0 + 1);
+        self.put_task_row(COUNTER, Row::Last(id));
+        self.put_task_row(id, row);
         id
     }
 
-    pub(super) fn put_on_agenda(&mut self, id: RowId, row: Row) {
-        self.strike_from_agenda(id);
-        let agenda = &mut self.agenda;
+    pub(super) fn put_task_row(&mut self, id: RowId, row: Row) {
+        self.remove_task_row(id);
+        let task_table = &mut self.task_table;
         match row {
-            Row::Last(last) => agenda.last = Some(last),
+            Row::Last(last) => task_table.last = Some(last),
             Row::Task(task) if matches!(task.stage, Stage::Waiting | Stage::Running) => {
-                agenda.needed.extend(task.work.backup().map(|backup| (backup.snapshot(), id)));
-                agenda.open.insert(id, *task);
+                task_table.needed.extend(task.work.backup().map(|backup| (backup.snapshot(), id)));
+                task_table.open.insert(id, *task);
             }
-            Row::Task(task) => drop(agenda.ended.insert(id, *task)),
-            Row::Store(store) => drop(agenda.stores.insert(id, store)),
-            Row::Schedule(schedule) => drop(agenda.schedules.insert(id, schedule)),
-            Row::Pin(pin) => drop(agenda.pins.insert(id, pin)),
-            Row::Chore(chore) => drop(agenda.chores.insert(id, chore)),
+            Row::Task(task) => drop(task_table.ended.insert(id, *task)),
+            Row::Store(store) => drop(task_table.stores.insert(id, store)),
+            Row::Schedule(schedule) => drop(task_table.schedules.insert(id, schedule)),
+            Row::Pin(pin) => drop(task_table.pins.insert(id, pin)),
+            Row::Chore(chore) => drop(task_table.chores.insert(id, chore)),
         }
     }
 
-    fn strike_from_agenda(&mut self, id: RowId) {
-        let agenda = &mut self.agenda;
-        if let Some(Task { work: Work::Backup(backup), .. }) = agenda.open.remove(&id) {
-            agenda.needed.remove(&(backup.snapshot(), id));
+    fn remove_task_row(&mut self, id: RowId) {
+        let task_table = &mut self.task_table;
+        if let Some(Task { work: Work::Backup(backup), .. }) = task_table.open.remove(&id) {
+            task_table.needed.remove(&(backup.snapshot(), id));
         }
-        agenda.ended.remove(&id);
-        agenda.stores.remove(&id);
-        agenda.schedules.remove(&id);
-        agenda.pins.remove(&id);
-        agenda.chores.remove(&id);
-        self.changed.insert(Key::Agenda(id));
+        task_table.ended.remove(&id);
+        task_table.stores.remove(&id);
+        task_table.schedules.remove(&id);
+        task_table.pins.remove(&id);
+        task_table.chores.remove(&id);
+        self.changed.insert(Key::TaskTable(id));
     }
 }
 

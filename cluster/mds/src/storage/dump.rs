@@ -6,7 +6,7 @@
 //! | part | content; numbers are little-endian |
 //! |---|---|
 //! | head | `SPLINEMD`, version (u32), format of the tables (u32), 1 if a log position follows (u8), its term, node and index (u64) |
-//! | each row | kind (u8), id (u64 for volumes, agenda and audit, else u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
+//! | each row | kind (u8), id (u64 for volumes, task table and audit, else u32), a segment's index (u32), a snapshot's era (u64), length (u32), JSON |
 //! | end | CRC-32C of everything before it (u32) |
 
 use crate::state::MetaState;
@@ -104,13 +104,13 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Chunkserver(id) => (4, None, Some(id.get())),
         Key::Copyset(id) => (5, None, Some(id.get())),
         Key::Snapshot(id) => (6, Some(id.volume), None),
-        Key::Errands(id) => (7, Some(id), None),
-        Key::Agenda(_) => (8, None, None),
+        Key::PendingOrders(id) => (7, Some(id), None),
+        Key::TaskTable(_) => (8, None, None),
         Key::Hosts => (9, None, None),
         Key::Audit(_) => (10, None, None),
     };
     dump.put_u8(kind);
-    if let Key::Agenda(RowId(id)) | Key::Audit(id) = key {
+    if let Key::TaskTable(RowId(id)) | Key::Audit(id) = key {
         dump.put_u64_le(id);
     }
     if let Some(volume) = volume {
@@ -133,8 +133,8 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         4 => Key::Chunkserver(ChunkserverId::new(rest.try_get_u32_le()?)),
         5 => Key::Copyset(CopysetId::new(rest.try_get_u32_le()?)),
         6 => Key::Snapshot(SnapshotId::new(rest.try_get_u64_le()?, rest.try_get_u64_le()?)),
-        7 => Key::Errands(VolumeId::new(rest.try_get_u64_le()?)),
-        8 => Key::Agenda(RowId(rest.try_get_u64_le()?)),
+        7 => Key::PendingOrders(VolumeId::new(rest.try_get_u64_le()?)),
+        8 => Key::TaskTable(RowId(rest.try_get_u64_le()?)),
         9 => Key::Hosts,
         10 => Key::Audit(rest.try_get_u64_le()?),
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),

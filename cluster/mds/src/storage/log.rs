@@ -9,7 +9,7 @@ use crate::state::refusal::Refusal;
 use crate::storage::audit;
 use crate::storage::machine::SharedState;
 use crate::storage::tables::Store;
-use crate::storage::voters::Seats;
+use crate::storage::voters::Voters;
 use bytes::Bytes;
 use spline_raft::{Group, LogCommand, ProposeError, ReadLease};
 use spline_types::ClusterLevel;
@@ -34,7 +34,7 @@ pub struct Revision {
 
 /// Handle to the metadata. Clones share it.
 #[derive(Clone)]
-pub struct Ledger {
+pub struct MetaLog {
     group: Group,
     state: SharedState,
     level: ClusterLevel,
@@ -43,7 +43,7 @@ pub struct Ledger {
     term: Option<u64>,
 }
 
-impl Ledger {
+impl MetaLog {
     /// Uses a started group, and the state and level that its machine updates.
     pub fn new(group: Group, state: SharedState, level: ClusterLevel, store: Arc<Store>) -> Self {
         Self { group, state, level, store, term: None }
@@ -75,7 +75,7 @@ impl Ledger {
 
     /// A warning if metadata servers do not answer, or several of them can not bear the loss of one.
     pub fn servers_warning(&self) -> Option<String> {
-        Some(Seats::of(&self.group)).filter(|seats| seats.all.len() > 1)?.warning()
+        Some(Voters::of(&self.group)).filter(|seats| seats.all.len() > 1)?.warning()
     }
 
     async fn lease(&self) -> Result<ReadLease, ProposeError> {

@@ -48,8 +48,8 @@ const DELETIONS: TableDefinition<u64, &[u8]> = TableDefinition::new("deletions")
 const CHUNKSERVERS: TableDefinition<u32, &[u8]> = TableDefinition::new("chunkservers");
 const COPYSETS: TableDefinition<u32, &[u8]> = TableDefinition::new("copysets");
 const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
-const ERRANDS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
-const AGENDA: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
+const PENDING_ORDERS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
+const TASK_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
 const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 
 /// Keys of [`META`].
@@ -118,8 +118,8 @@ impl Store {
             write.open_table(CHUNKSERVERS).map_err(|e| failed("tables", e))?;
             write.open_table(COPYSETS).map_err(|e| failed("tables", e))?;
             write.open_table(SNAPSHOTS).map_err(|e| failed("tables", e))?;
-            write.open_table(ERRANDS).map_err(|e| failed("tables", e))?;
-            write.open_table(AGENDA).map_err(|e| failed("tables", e))?;
+            write.open_table(PENDING_ORDERS).map_err(|e| failed("tables", e))?;
+            write.open_table(TASK_TABLE).map_err(|e| failed("tables", e))?;
             write.open_table(AUDIT).map_err(|e| failed("tables", e))?;
         }
         commit(write)
@@ -203,8 +203,8 @@ impl Store {
             write.delete_table(CHUNKSERVERS)?;
             write.delete_table(COPYSETS)?;
             write.delete_table(SNAPSHOTS)?;
-            write.delete_table(ERRANDS)?;
-            write.delete_table(AGENDA)?;
+            write.delete_table(PENDING_ORDERS)?;
+            write.delete_table(TASK_TABLE)?;
             write.delete_table(AUDIT)?;
             put_format(&write, state.format_level())?;
             put(&write, state.keys().map(|key| (key, state.row(key))))?;
@@ -248,8 +248,8 @@ impl Reading {
         self.each(CHUNKSERVERS, |id, row| visit(Key::Chunkserver(ChunkserverId::new(id)), row))?;
         self.each(COPYSETS, |id, row| visit(Key::Copyset(CopysetId::new(id)), row))?;
         self.each(SNAPSHOTS, |(id, era), row| visit(Key::Snapshot(SnapshotId::new(id, era)), row))?;
-        self.each(ERRANDS, |id, row| visit(Key::Errands(VolumeId::new(id)), row))?;
-        self.each(AGENDA, |id, row| visit(Key::Agenda(RowId(id)), row))?;
+        self.each(PENDING_ORDERS, |id, row| visit(Key::PendingOrders(VolumeId::new(id)), row))?;
+        self.each(TASK_TABLE, |id, row| visit(Key::TaskTable(RowId(id)), row))?;
         self.each(AUDIT, |number, row| visit(Key::Audit(number), row))
     }
 
@@ -290,8 +290,8 @@ fn put(
     let mut chunkservers = write.open_table(CHUNKSERVERS)?;
     let mut copysets = write.open_table(COPYSETS)?;
     let mut snapshots = write.open_table(SNAPSHOTS)?;
-    let mut errands = write.open_table(ERRANDS)?;
-    let mut agenda = write.open_table(AGENDA)?;
+    let mut pending_orders = write.open_table(PENDING_ORDERS)?;
+    let mut task_table = write.open_table(TASK_TABLE)?;
     let mut audit = write.open_table(AUDIT)?;
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
@@ -308,8 +308,8 @@ fn put(
             Key::Chunkserver(id) => put_row(&mut chunkservers, id.get(), row)?,
             Key::Copyset(id) => put_row(&mut copysets, id.get(), row)?,
             Key::Snapshot(id) => put_row(&mut snapshots, (id.volume.get(), id.era.get()), row)?,
-            Key::Errands(id) => put_row(&mut errands, id.get(), row)?,
-            Key::Agenda(id) => put_row(&mut agenda, id.0, row)?,
+            Key::PendingOrders(id) => put_row(&mut pending_orders, id.get(), row)?,
+            Key::TaskTable(id) => put_row(&mut task_table, id.0, row)?,
             Key::Audit(number) => put_row(&mut audit, number, row)?,
         }
     }

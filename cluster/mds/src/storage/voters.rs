@@ -29,7 +29,7 @@ pub fn member_of(node: NodeId) -> MemberId {
 
 /// A member of the raft group. Only the leader knows how far the others are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seat {
+pub struct Voter {
     /// Whether it has a vote.
     pub votes: bool,
     /// Entries that it lacks; `None` while it awaits a snapshot.
@@ -38,7 +38,7 @@ pub struct Seat {
     pub heard: Option<Duration>,
 }
 
-impl Seat {
+impl Voter {
     /// Whether it answers, and has caught up.
     pub fn is_ready(&self) -> bool {
         self.heard.is_some_and(|heard| heard < SILENT_AFTER)
@@ -48,11 +48,11 @@ impl Seat {
 
 /// The raft group at one moment.
 #[derive(Clone, Debug)]
-pub struct Seats {
+pub struct Voters {
     /// This server.
     pub me: MemberId,
     /// All members.
-    pub all: BTreeMap<MemberId, Seat>,
+    pub all: BTreeMap<MemberId, Voter>,
     /// A change of votes is half done.
     pub is_joint: bool,
 }
@@ -70,7 +70,7 @@ pub enum Step {
     Forget(MemberId),
 }
 
-impl Seats {
+impl Voters {
     /// Their numbers, for the metrics.
     pub fn counts(&self) -> MemberCounts {
         MemberCounts {
@@ -87,13 +87,15 @@ impl Seats {
         let seat = |node: &NodeId| {
             let votes = status.voters.contains(node);
             let seat = match progress.iter().find(|other| other.node == *node) {
-                Some(other) => Seat {
+                Some(other) => Voter {
                     votes,
                     behind: other.matched.map(|has| end.saturating_sub(has)),
                     heard: other.heard,
                 },
-                None if *node == group.node() => Seat { votes, behind: Some(0), heard: Some(Duration::ZERO) },
-                None => Seat { votes, behind: None, heard: None },
+                None if *node == group.node() => {
+                    Voter { votes, behind: Some(0), heard: Some(Duration::ZERO) }
+                }
+                None => Voter { votes, behind: None, heard: None },
             };
             (member_of(*node), seat)
         };
@@ -105,7 +107,7 @@ impl Seats {
     }
 
     /// The servers for which `is_so` holds.
-    pub fn those(&self, is_so: impl Fn(&Seat) -> bool) -> BTreeSet<MemberId> {
+    pub fn those(&self, is_so: impl Fn(&Voter) -> bool) -> BTreeSet<MemberId> {
         self.all.iter().filter(|(_, seat)| is_so(seat)).map(|(id, _)| *id).collect()
     }
 
@@ -121,7 +123,7 @@ impl Seats {
     /// Who should vote without `leaving`; `None` if no majority of them is ready.
     fn wanted(&self, leaving: &BTreeSet<MemberId>) -> Option<BTreeSet<MemberId>> {
         let mut voters = &self.those(|seat| seat.votes) - leaving;
-        let ready = &self.those(Seat::is_ready) - leaving;
+        let ready = &self.those(Voter::is_ready) - leaving;
         let learners = &ready - &voters;
         let most = (voters.len() + learners.len()).min(VOTES_MAX);
         let odd = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
@@ -158,7 +160,7 @@ impl Seats {
             Refusal::precondition(format!(
                 "without metadata server {id} no majority would answer; first start the silent ones, remove those that are lost, or add a \
                  new one: ready={}",
-                list(&self.those(Seat::is_ready))
+                list(&self.those(Voter::is_ready))
             ))
         })
     }
@@ -198,8 +200,8 @@ mod tests {
     use crate::state::members::Member;
 
     /// One word for each server; the first one leads. `v`: votes, `l`: learns, `-`: not in the group, `?`: silent, `x`: leaving.
-    fn group(words: &str) -> (Seats, Roster) {
-        let mut seats = Seats { me: MemberId::FIRST, all: BTreeMap::new(), is_joint: false };
+    fn group(words: &str) -> (Voters, Roster) {
+        let mut seats = Voters { me: MemberId::FIRST, all: BTreeMap::new(), is_joint: false };
         let mut roster = Roster::default();
         for (id, word) in (1..).map(MemberId).zip(words.split(' ')) {
             roster.servers.insert(
@@ -212,7 +214,9 @@ mod tests {
             );
             if !word.contains('-') {
                 let heard = if word.contains('?') { SILENT_AFTER } else { Duration::ZERO };
-                seats.all.insert(id, Seat { votes: word.contains('v'), behind: Some(0), heard: Some(heard) });
+                seats
+                    .all
+                    .insert(id, Voter { votes: word.contains('v'), behind: Some(0), heard: Some(heard) });
             }
         }
         (seats, roster)
@@ -250,7 +254,7 @@ mod tests {
     #[test]
     fn a_new_leader_ends_a_joint_change_first() {
         let (seats, roster) = group("v v v -");
-        assert_eq!(Seats { is_joint: true, ..seats }.step(&roster), Some(change(&[], &[])));
+        assert_eq!(Voters { is_joint: true, ..seats }.step(&roster), Some(change(&[], &[])));
     }
 
     #[test]

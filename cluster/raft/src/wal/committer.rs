@@ -99,7 +99,7 @@ impl Committer {
             return Step::Write(Work { ops: Vec::new(), oldest: state.oldest });
         }
         let waits = state.queue.bytes() > 0 && !state.segments.blocked;
-        if state.closing && !waits && state.lobby.bytes() == 0 {
+        if state.closing && !waits && state.pending_blobs.bytes() == 0 {
             return Step::End;
         }
         state.committer_sleeps = true;
@@ -230,9 +230,9 @@ impl Committer {
         self.shared.poisoned.store(true, Ordering::Release);
         self.shared.note_spare(&state);
         let mut queued = state.queue.drain();
-        queued.extend(state.lobby.drain());
+        queued.extend(state.pending_blobs.drain());
         drop(state);
-        self.shared.bulk.notify_waiters();
+        self.shared.blob.notify_waiters();
         self.shared.failed.send_replace(Some(cause.clone()));
         for op in ops.into_iter().chain(queued) {
             op.done.tell(Err(state::failed(&cause)));

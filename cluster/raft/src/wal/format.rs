@@ -33,7 +33,7 @@ pub const RECORD_HEADER: usize = 32;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"SPLNWAL\n";
 const BATCH_MAGIC: [u8; 4] = *b"SPWB";
-/// The kind of an entry whose bulk lies outside of the log.
+/// The kind of an entry whose blob lies outside of the log.
 const ENTRY_APART: u8 = 6;
 
 /// No index, generation or sequence number ever gets near this. A larger one is damage whose checksum happens
@@ -187,9 +187,9 @@ pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader) {
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// A record of one group. An entry whose bulk lies outside of the log has kind 6, and in place of its payload: start of the bulk
-/// in the payload u32 | length of the bulk u32 | length of the token u32 | token | the rest of the payload. Only logs with an
-/// [`Annex`](crate::Annex) have such entries.
+/// A record of one group. An entry whose blob lies outside of the log has kind 6, and in place of its payload: start of the blob
+/// in the payload u32 | length of the blob u32 | length of the token u32 | token | the rest of the payload. Only logs with an
+/// [`BlobStore`](crate::BlobStore) have such entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// Kind 1: an entry.
@@ -205,17 +205,17 @@ pub enum Record {
 }
 
 impl Record {
-    /// Bytes that the record takes in a batch, or more if bulk of it lies outside of the log.
+    /// Bytes that the record takes in a batch, or more if a blob of it lies outside of the log.
     pub fn encoded_length(&self) -> usize {
         let (_, _, parts) = self.parts();
         RECORD_HEADER + parts.iter().map(|part| part.len()).sum::<usize>()
     }
 
-    /// What stands in place of the payload if the bulk of an entry lies outside of the log, and the range of the bulk.
+    /// What stands in place of the payload if the blob of an entry lies outside of the log, and the range of the blob.
     fn apart(&self) -> Option<(Vec<u8>, &Range<usize>)> {
         let Record::Entry(entry) = self else { return None };
-        let (range, bulk) = entry.command.apart.get()?;
-        let token = bulk.token();
+        let (range, blob) = entry.command.apart.get()?;
+        let token = blob.token();
         let numbers = [range.start, range.len(), token.len()].map(|number| (number as u32).to_le_bytes());
         Some(([&numbers.concat()[..], &token].concat(), range))
     }
@@ -310,14 +310,14 @@ impl<'a> RawRecord<'a> {
         matches!(self.kind, 1 | ENTRY_APART).then_some(self.index)
     }
 
-    /// Returns where the bulk of an entry was in its payload, and the token that finds it. `None` if it is not outside of the
+    /// Returns where the blob of an entry was in its payload, and the token that finds it. `None` if it is not outside of the
     /// log, or not valid.
     pub fn apart(&self) -> Option<(Range<usize>, &'a [u8])> {
         let (range, token, rest) = self.split_payload()?;
         (range.start <= rest.len()).then_some((range, token))
     }
 
-    /// The range of the bulk, the token, and the rest of the payload.
+    /// The range of the blob, the token, and the rest of the payload.
     fn split_payload(&self) -> Option<(Range<usize>, &'a [u8], &'a [u8])> {
         let payload = &self.bytes[RECORD_HEADER + self.lengths[0] + self.lengths[1]..];
         if self.kind != ENTRY_APART || payload.len() < 12 {
@@ -328,11 +328,11 @@ impl<'a> RawRecord<'a> {
         Some((start..start + length, token, rest))
     }
 
-    /// Returns an entry with its whole payload. `bulk` is what lay outside of the log, at `apart`.
-    pub fn to_entry(self, bulk: &[u8], apart: Apart) -> Option<WalEntry> {
+    /// Returns an entry with its whole payload. `blob` is what lay outside of the log, at `apart`.
+    pub fn to_entry(self, blob: &[u8], apart: Apart) -> Option<WalEntry> {
         let (range, _, rest) = self.split_payload()?;
         let (before, after) = rest.split_at_checked(range.start)?;
-        let payload = [before, bulk, after].concat().into();
+        let payload = [before, blob, after].concat().into();
         let [header, meta, _] = self.lengths;
         let body = Bytes::copy_from_slice(&self.bytes[RECORD_HEADER..RECORD_HEADER + header + meta]);
         let command = LogCommand { meta: body.slice(header..), payload, apart };

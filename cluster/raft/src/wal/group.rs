@@ -9,7 +9,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::config::{GroupLog, WalEntry};
-use crate::blob_store::{Annex, Apart};
+use crate::blob_store::{Apart, BlobStore};
 
 /// Memory that a cached entry takes in addition to its bytes.
 const SLOT_COST: u64 = 128;
@@ -32,7 +32,7 @@ pub(super) struct Slot {
     pub(super) stamp: u64,
     pub(super) location: Option<Location>,
     pub(super) cached: Option<WalEntry>,
-    /// The entry's bulk, if that lies outside of the log.
+    /// The entry's blob, if that lies outside of the log.
     pub(super) apart: Apart,
 }
 
@@ -47,7 +47,7 @@ impl Slot {
 pub(super) struct Dropped {
     /// Bytes that this frees in the cache.
     pub(super) cached: u64,
-    /// Their bulk outside of the log, which the log names until the record that dropped them is durable.
+    /// Their blobs outside of the log, which the log names until the record that dropped them is durable.
     pub(super) apart: Vec<Apart>,
 }
 
@@ -170,9 +170,9 @@ impl View {
         self.vote = Some(vote);
     }
 
-    /// Finds the bulk of entries that were in the log at the start.
-    pub(super) fn claim(&self, annex: &dyn Annex) {
-        self.slots.iter().for_each(|slot| slot.apart.claim(annex));
+    /// Finds the blobs of entries that were in the log at the start.
+    pub(super) fn claim(&self, blob_store: &dyn BlobStore) {
+        self.slots.iter().for_each(|slot| slot.apart.claim(blob_store));
     }
 
     /// Drops entries from `first_removed` on.

@@ -1,6 +1,6 @@
 //! Records that wait until large data is durable outside of the log, and the tasks that store it.
 //!
-//! Called by the log's state, which sends each record through here. Knows the annex, no file.
+//! Called by the log's state, which sends each record through here. Knows the blob store, no file.
 //!
 //! Records of one group stay in order: behind an entry that waits, the group's later records wait too. Other groups' records do
 //! not. Several tasks store data at the same time, because each waits for the disk to empty its cache.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::queue::Op;
 use super::state::Shared;
-use crate::blob_store::Annex;
+use crate::blob_store::BlobStore;
 use crate::command::{GroupId, LogCommand};
 
 /// Tasks that store data.
@@ -20,14 +20,14 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 
 /// The waiting records.
 #[derive(Default)]
-pub(super) struct Lobby {
+pub(super) struct PendingBlobs {
     groups: HashMap<GroupId, VecDeque<Op>>,
     /// Commands whose data no task has taken yet.
     commands: VecDeque<(GroupId, LogCommand)>,
     bytes: u64,
 }
 
-impl Lobby {
+impl PendingBlobs {
     /// Bytes of the waiting records.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
@@ -76,20 +76,20 @@ impl Lobby {
         ready
     }
 
-    /// Empties the lobby, because the log has failed.
+    /// Drops the pending blobs, because the log has failed.
     pub(super) fn drain(&mut self) -> Vec<Op> {
         std::mem::take(self).groups.into_values().flatten().collect()
     }
 }
 
 /// Stores data until the log is closed and nothing waits any more, or the log has failed.
-pub(super) async fn run(shared: Arc<Shared>, annex: Arc<dyn Annex>) {
+pub(super) async fn run(shared: Arc<Shared>, blob_store: Arc<dyn BlobStore>) {
     loop {
         // Made before the check, so that the end of the log is not missed.
-        let more = shared.bulk.notified();
+        let more = shared.blob.notified();
         let (work, is_over) = {
             let mut state = shared.lock();
-            (state.lobby.take_work(), state.closing || state.failure.is_some())
+            (state.pending_blobs.take_work(), state.closing || state.failure.is_some())
         };
         if work.is_empty() {
             if is_over {
@@ -98,19 +98,19 @@ pub(super) async fn run(shared: Arc<Shared>, annex: Arc<dyn Annex>) {
             more.await;
             continue;
         }
-        if shared.lock().lobby.has_work() {
-            shared.bulk.notify_one();
+        if shared.lock().pending_blobs.has_work() {
+            shared.blob.notify_one();
         }
 
         let parts: Vec<_> =
             work.iter().filter_map(|(_, command)| Some((command, command.apart.range()?.clone()))).collect();
-        for ((command, _), stored) in parts.iter().zip(annex.place(&parts).await) {
+        for ((command, _), stored) in parts.iter().zip(blob_store.place(&parts).await) {
             command.apart.settle(stored);
         }
 
         let mut state = shared.lock();
         for (group, _) in &work {
-            for op in state.lobby.leave(*group) {
+            for op in state.pending_blobs.leave(*group) {
                 state.queue.push(op);
             }
         }

@@ -29,9 +29,9 @@ pub(super) struct Op {
     /// The stamp of the entry's slot; 0 for other records.
     pub(super) stamp: u64,
     pub(super) done: WalDone,
-    /// Bytes of the encoded record, or more if bulk of it lies outside of the log.
+    /// Bytes of the encoded record, or more if a blob of it lies outside of the log.
     pub(super) length: u64,
-    /// Bulk outside of the log whose entries this record drops.
+    /// Blobs outside of the log whose entries this record drops.
     pub(super) dropped: Vec<Apart>,
 }
 
@@ -43,7 +43,7 @@ impl Op {
 }
 
 impl Op {
-    /// The command, if its bulk may still find a place outside of the log.
+    /// The command, if its blob may still find a place outside of the log.
     pub(super) fn unplaced(&self) -> Option<&LogCommand> {
         match &self.record {
             Record::Entry(entry) if !entry.command.apart.is_settled() => Some(&entry.command),

@@ -98,9 +98,9 @@ impl Window {
         let start = (u64::from(at.offset) - self.start) as usize;
         let bytes = &self.buffer.as_ref()[start..start + at.length as usize];
         let raw = RawRecord::decode(bytes).filter(|raw| raw.group == group && raw.length() == bytes.len());
-        // The bulk stays as long as `apart` is held.
+        // The blob stays as long as `apart` is held.
         let entry = match (raw.filter(|raw| raw.entry_index() == Some(index)), apart.get()) {
-            (Some(raw), Some((_, bulk))) => raw.to_entry(&bulk.read()?, apart.clone()),
+            (Some(raw), Some((_, blob))) => raw.to_entry(&blob.read()?, apart.clone()),
             (Some(raw), None) => raw.to_record().and_then(Record::into_entry),
             (None, _) => None,
         };

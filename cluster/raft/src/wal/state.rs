@@ -20,10 +20,10 @@ use super::format::{Record, entry_length};
 use super::gate::Gate;
 use super::group::{Dropped, Group, Location, Slot, cost};
 use super::metrics::Metrics;
-use super::pending_blobs::Lobby;
+use super::pending_blobs::PendingBlobs;
 use super::queue::{Op, Queue};
 use super::segments::{Segment, Segments};
-use crate::blob_store::{Annex, Apart};
+use crate::blob_store::{Apart, BlobStore};
 use crate::command::GroupId;
 
 /// State shared by the handles, the committer and the preparer.
@@ -33,8 +33,8 @@ pub(super) struct Shared {
     state: Mutex<State>,
     /// Notified when there may be something to write.
     pub(super) work: Notify,
-    /// Notified when there may be bulk to store outside of the log.
-    pub(super) bulk: Notify,
+    /// Notified when there may be a blob to store outside of the log.
+    pub(super) blob: Notify,
     /// Notified when there may be a segment to prepare.
     pub(super) chores: Condvar,
     pub(super) spare: AtomicBool,
@@ -44,8 +44,8 @@ pub(super) struct Shared {
     pub(super) poisoned: AtomicBool,
     /// Why the log was poisoned, for callers that wait for it.
     pub(super) failed: tokio::sync::watch::Sender<Option<String>>,
-    /// Stores bulk outside of the log, if the log's user has it.
-    pub(super) annex: OnceLock<Arc<dyn Annex>>,
+    /// Stores blobs outside of the log, if the log's user has it.
+    pub(super) blob_store: OnceLock<Arc<dyn BlobStore>>,
 }
 
 impl Shared {
@@ -55,14 +55,14 @@ impl Shared {
             metrics,
             state: Mutex::new(state),
             work: Notify::new(),
-            bulk: Notify::new(),
+            blob: Notify::new(),
             chores: Condvar::new(),
             spare: AtomicBool::new(true),
             gate: Arc::default(),
             short_since: Mutex::default(),
             poisoned: AtomicBool::new(false),
             failed: tokio::sync::watch::Sender::new(None),
-            annex: OnceLock::new(),
+            blob_store: OnceLock::new(),
         }
     }
 
@@ -74,14 +74,14 @@ impl Shared {
     /// Releases the lock, and wakes the committer if it sleeps.
     pub(super) fn queued(&self, mut state: MutexGuard<'_, State>) {
         let wake = std::mem::take(&mut state.committer_sleeps);
-        let has_bulk = state.lobby.has_work();
+        let has_blob = state.pending_blobs.has_work();
         self.note_spare(&state);
         drop(state);
         if wake {
             self.work.notify_one();
         }
-        if has_bulk {
-            self.bulk.notify_one();
+        if has_blob {
+            self.blob.notify_one();
         }
     }
 
@@ -128,7 +128,7 @@ impl Shared {
 pub(super) struct State {
     pub(super) groups: HashMap<GroupId, Group>,
     pub(super) queue: Queue,
-    pub(super) lobby: Lobby,
+    pub(super) pending_blobs: PendingBlobs,
     pub(super) segments: Segments,
     cache: TailCache,
     next_stamp: u64,
@@ -155,7 +155,7 @@ impl State {
         let mut state = State {
             groups,
             queue: Queue::default(),
-            lobby: Lobby::default(),
+            pending_blobs: PendingBlobs::default(),
             segments,
             cache: TailCache::new(cache_bytes),
             next_stamp: 1,
@@ -208,7 +208,11 @@ impl State {
                 },
             );
             let done = if at == last { std::mem::take(&mut done) } else { WalDone::Nobody };
-            enter(&mut self.lobby, &mut self.queue, Op::new(group, Record::Entry(entry), stamp, done));
+            enter(
+                &mut self.pending_blobs,
+                &mut self.queue,
+                Op::new(group, Record::Entry(entry), stamp, done),
+            );
         }
         let groups = &self.groups;
         self.cache.clean(|line| slot(groups, line).is_some_and(|slot| slot.cached.is_some()));
@@ -235,7 +239,7 @@ impl State {
                 ));
             }
         }
-        let bytes = self.queue.bytes() + self.lobby.bytes();
+        let bytes = self.queue.bytes() + self.pending_blobs.bytes();
         if bytes > config.queue_bytes {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
@@ -261,7 +265,7 @@ impl State {
         owner.queued += 1;
         self.cache.subtract(cached);
         let op = Op { dropped: apart, ..Op::new(group, record, 0, done) };
-        enter(&mut self.lobby, &mut self.queue, op);
+        enter(&mut self.pending_blobs, &mut self.queue, op);
     }
 
     /// Notes that a record is durable. Returns true if this may have freed segments.
@@ -335,7 +339,7 @@ impl State {
                 owner.footprint.carrying_vote = true;
                 owner.queued += 1;
                 let op = Op::new(*group, Record::Vote(vote.clone()), 0, WalDone::Nobody);
-                enter(&mut self.lobby, &mut self.queue, op);
+                enter(&mut self.pending_blobs, &mut self.queue, op);
             }
             if owner.footprint.purge_lags(floor)
                 && let Some((upto, state)) = owner.view.purged()
@@ -343,7 +347,7 @@ impl State {
                 owner.footprint.carrying_purge = true;
                 owner.queued += 1;
                 let op = Op::new(*group, Record::Purge(*upto, state.clone()), 0, WalDone::Nobody);
-                enter(&mut self.lobby, &mut self.queue, op);
+                enter(&mut self.pending_blobs, &mut self.queue, op);
             }
         }
     }
@@ -397,9 +401,9 @@ impl State {
     }
 }
 
-/// Queues a record, unless it has to wait for bulk outside of the log.
-fn enter(lobby: &mut Lobby, queue: &mut Queue, op: Op) {
-    if let Some(op) = lobby.enter(op) {
+/// Queues a record, unless it has to wait for a blob outside of the log.
+fn enter(pending_blobs: &mut PendingBlobs, queue: &mut Queue, op: Op) {
+    if let Some(op) = pending_blobs.enter(op) {
         queue.push(op);
     }
 }

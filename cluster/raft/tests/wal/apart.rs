@@ -1,4 +1,4 @@
-//! Bulk outside of the log, on the simulated disk. What nobody names any more is overwritten at once, as if another had taken
+//! Blobs outside of the log, on the simulated disk. What nobody names any more is overwritten at once, as if another had taken
 //! its place.
 
 use std::collections::BTreeSet;
@@ -10,27 +10,27 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_raft::wal::{Recovered, Wal, WalConfig, WalError};
-use spline_raft::{Annex, Bulk, LogCommand};
+use spline_raft::{Blob, BlobStore, LogCommand};
 
 use crate::sim::{SimDisk, open};
 
 /// Shorter payloads stay in the log.
 const LEAST: usize = 1000;
 
-/// Stores bulk in files of the simulated disk.
-pub(crate) struct SimAnnex {
+/// Stores blobs in files of the simulated disk.
+pub(crate) struct SimBlobStore {
     disk: SimDisk,
     next: AtomicU64,
     claimed: Mutex<BTreeSet<String>>,
 }
 
-struct SimBulk {
+struct SimBlob {
     disk: SimDisk,
     name: String,
     is_ended: AtomicBool,
 }
 
-impl Drop for SimBulk {
+impl Drop for SimBlob {
     fn drop(&mut self) {
         if self.is_ended.load(Ordering::SeqCst) {
             self.disk.forget(&self.name);
@@ -38,7 +38,7 @@ impl Drop for SimBulk {
     }
 }
 
-impl Bulk for SimBulk {
+impl Blob for SimBlob {
     fn token(&self) -> Bytes {
         self.name.clone().into()
     }
@@ -60,14 +60,14 @@ impl Bulk for SimBulk {
     }
 }
 
-impl SimAnnex {
-    fn stored(&self, name: String) -> Arc<dyn Bulk> {
-        Arc::new(SimBulk { disk: self.disk.clone(), name, is_ended: AtomicBool::new(false) })
+impl SimBlobStore {
+    fn stored(&self, name: String) -> Arc<dyn Blob> {
+        Arc::new(SimBlob { disk: self.disk.clone(), name, is_ended: AtomicBool::new(false) })
     }
 }
 
-impl Annex for SimAnnex {
-    fn bulk(&self, command: &LogCommand) -> Option<Range<usize>> {
+impl BlobStore for SimBlobStore {
+    fn blob(&self, command: &LogCommand) -> Option<Range<usize>> {
         let bytes = command.payload.len();
         (bytes >= LEAST).then(|| 300..bytes - 200)
     }
@@ -75,7 +75,7 @@ impl Annex for SimAnnex {
     fn place<'a>(
         &'a self,
         parts: &'a [(&LogCommand, Range<usize>)],
-    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Bulk>>>> {
+    ) -> BoxFuture<'a, Vec<Option<Arc<dyn Blob>>>> {
         let place = |(command, range): &(&LogCommand, Range<usize>)| {
             let number = self.next.fetch_add(1, Ordering::SeqCst);
             let name = format!("bulk-{number}");
@@ -87,36 +87,36 @@ impl Annex for SimAnnex {
         Box::pin(std::future::ready(parts.iter().map(place).collect()))
     }
 
-    fn claim(&self, token: &[u8]) -> Arc<dyn Bulk> {
+    fn claim(&self, token: &[u8]) -> Arc<dyn Blob> {
         let name = String::from_utf8(token.to_vec()).unwrap();
         assert!(self.claimed.lock().unwrap().insert(name.clone()), "claimed twice: {name}");
         self.stored(name)
     }
 }
 
-/// Opens the log with an annex. Bulk that it does not claim is lost.
+/// Opens the log with a blob store. Blobs that it does not claim are lost.
 pub(crate) fn open_apart(disk: &SimDisk, config: WalConfig) -> Result<(Wal, Recovered), WalError> {
     let (wal, recovered) = open(disk, config)?;
-    let names: BTreeSet<String> = bulk_of(disk);
+    let names: BTreeSet<String> = blob_of(disk);
     let next = names.iter().filter_map(|name| name.strip_prefix("bulk-")?.parse::<u64>().ok()).max();
     let next = AtomicU64::new(next.map_or(1, |next| next + 1));
-    let annex = Arc::new(SimAnnex { disk: disk.clone(), next, claimed: Mutex::default() });
-    wal.attach(annex.clone());
-    let claimed = annex.claimed.lock().unwrap();
+    let blob_store = Arc::new(SimBlobStore { disk: disk.clone(), next, claimed: Mutex::default() });
+    wal.attach(blob_store.clone());
+    let claimed = blob_store.claimed.lock().unwrap();
     names.iter().filter(|name| !claimed.contains(*name)).for_each(|name| disk.forget(name));
     drop(claimed);
     Ok((wal, recovered))
 }
 
-/// The names of all bulk on the disk.
-pub(crate) fn bulk_of(disk: &SimDisk) -> BTreeSet<String> {
+/// The names of all blobs on the disk.
+pub(crate) fn blob_of(disk: &SimDisk) -> BTreeSet<String> {
     disk.image().into_keys().filter(|name| name.starts_with("bulk-")).collect()
 }
 
 /// Checks that a closed log has left only what its entries name.
 pub(crate) fn check_nothing_is_left_over(disk: &SimDisk, config: WalConfig) {
-    let before = bulk_of(disk);
+    let before = blob_of(disk);
     let copy = SimDisk::new(disk.image());
     drop(open_apart(&copy, config).unwrap());
-    assert_eq!(bulk_of(&copy), before, "bulk without a name");
+    assert_eq!(blob_of(&copy), before, "bulk without a name");
 }

@@ -9,7 +9,7 @@ use super::holder::Holder;
 use super::record::{Record, State};
 use super::takeover::{self, Takeover};
 use crate::engine::buffer::BufferPool;
-use crate::engine::doorbell::Bell;
+use crate::engine::doorbell::Doorbell;
 use crate::engine::{EngineAnswer, EngineTraits, OpenError, Standing};
 use bytes::Bytes;
 use spline_link::extents::EXTENTS_MAX;
@@ -93,7 +93,7 @@ impl Volume {
 
     /// Notices new sizes, and destinations that ask for the image, until the image is dropped.
     pub(super) fn attend(self: &Arc<Self>, opened: &Shared) {
-        match opened.image.changed().try_clone_to_owned().and_then(Bell::new) {
+        match opened.image.changed().try_clone_to_owned().and_then(Doorbell::new) {
             Ok(changed) => drop(tokio::spawn(look(changed, Arc::downgrade(opened), Arc::downgrade(self)))),
             Err(error) => {
                 error!(volume = %self.name, %error, "no file descriptor left, raise the limit on open files (LimitNOFILE)");
@@ -491,7 +491,7 @@ async fn done(start: impl FnOnce(oneshot::Sender<Result<u64, Errno>>)) -> Result
 }
 
 /// When an image has changed, looks at its size, and whether a destination asks for it.
-async fn look(changed: Bell, image: Weak<DroppedApart<Opened>>, volume: Weak<Volume>) {
+async fn look(changed: Doorbell, image: Weak<DroppedApart<Opened>>, volume: Weak<Volume>) {
     while poll_fn(|cx| changed.poll(cx)).await.is_ok() {
         let (Some(opened), Some(volume)) = (image.upgrade(), volume.upgrade()) else { return };
         let (open, changed) = (Arc::clone(&opened), Arc::clone(&volume));

@@ -77,7 +77,7 @@ impl RingLink {
     }
 
     fn into_frozen(self, stopped: Instant, withdrawn: usize) -> io::Result<Frozen> {
-        let ring = self.ring.fds(self.bell.fd())?;
+        let ring = self.ring.fds(self.doorbell.fd())?;
         let regions = self.regions.iter().map(|(number, memory)| {
             let file = memory.fd().try_clone_to_owned()?;
             Ok(FrozenRegion { number, offset: memory.offset(), length: memory.length() as u64, file })

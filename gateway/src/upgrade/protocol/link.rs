@@ -5,8 +5,8 @@ use super::{MessageError, PACKET_REGIONS_MAX};
 use spline_link::InstanceId;
 use spline_link::ring::Position;
 
-/// A frozen link. Descriptors: socket, memory of the ring, the gateway's bell, nebd's bell; then descriptors that were received from the
-/// socket but not processed.
+/// A frozen link. Descriptors: socket, memory of the ring, the gateway's doorbell, nebd's doorbell; then descriptors that were received
+/// from the socket but not processed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LinkState {
     /// The number of the link's session.

@@ -46,7 +46,7 @@ struct Shared {
     state: Mutex<State>,
     more: Condvar,
     /// Readable when a request has ended.
-    bell: OwnedFd,
+    doorbell: OwnedFd,
 }
 
 #[derive(Debug, Default)]
@@ -77,7 +77,7 @@ impl Shared {
                 state = self.state();
                 state.ended.push((slot, result));
                 // Writing fails only if the counter is full; then the reader is awake already.
-                let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
+                let _ = rustix::io::write(&self.doorbell, &1u64.to_ne_bytes());
                 continue;
             }
             if state.is_over {
@@ -98,12 +98,12 @@ impl Shared {
 
 impl Threads {
     pub(super) fn new() -> io::Result<Self> {
-        let bell = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self(Arc::new(Shared { state: Mutex::default(), more: Condvar::new(), bell })))
+        let doorbell = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        Ok(Self(Arc::new(Shared { state: Mutex::default(), more: Condvar::new(), doorbell })))
     }
 
-    pub(super) fn bell(&self) -> BorrowedFd<'_> {
-        self.0.bell.as_fd()
+    pub(super) fn doorbell(&self) -> BorrowedFd<'_> {
+        self.0.doorbell.as_fd()
     }
 
     pub(super) fn give(&self, job: Job) {

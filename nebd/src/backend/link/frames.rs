@@ -29,7 +29,7 @@ pub struct LinkRing {
     pub ring: Box<NebdRing>,
     /// What the socket carries.
     pub frames: Frames,
-    bells_told: u64,
+    doorbells_told: u64,
 }
 
 /// What the socket had.
@@ -53,19 +53,19 @@ pub enum News {
 }
 
 impl LinkRing {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's bell carry `token`.
+    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's doorbell carry `token`.
     ///
     /// # Errors
     /// Those of epoll_ctl.
     pub fn new(ring: Box<NebdRing>, left_over: Vec<u8>, poller: &Poller, token: u64) -> io::Result<Self> {
-        // Edge-triggered, because the bell is rarely emptied. The end of a gateway that has exited is reported once.
-        poller.add(ring.bell(), token, EventFlags::IN | EventFlags::ET)?;
-        Ok(Self { ring, frames: Frames::new(left_over), bells_told: 0 })
+        // Edge-triggered, because the doorbell is rarely emptied. The end of a gateway that has exited is reported once.
+        poller.add(ring.doorbell(), token, EventFlags::IN | EventFlags::ET)?;
+        Ok(Self { ring, frames: Frames::new(left_over), doorbells_told: 0 })
     }
 
-    /// Stops watching the bell.
+    /// Stops watching the doorbell.
     pub fn close(&self, poller: &Poller) {
-        poller.remove(self.ring.bell());
+        poller.remove(self.ring.doorbell());
     }
 
     /// The next news from the socket; `None` if there is nothing more for now. `reads` counts the reads of a turn.
@@ -96,9 +96,9 @@ impl LinkRing {
     }
 
     /// How many times the gateway had to be woken since the last call.
-    pub fn new_bells(&mut self) -> u64 {
-        let bells = self.ring.bells();
-        bells - std::mem::replace(&mut self.bells_told, bells)
+    pub fn new_doorbells(&mut self) -> u64 {
+        let doorbells = self.ring.doorbells();
+        doorbells - std::mem::replace(&mut self.doorbells_told, doorbells)
     }
 
     /// Whether a completion has come.

@@ -1,4 +1,4 @@
-//! nebd's side of a device: what it has asked of the [keeper](super::supervisor), and what the kernel knows of the volume.
+//! nebd's side of a device: what it has asked of the [supervisor](super::supervisor), and what the kernel knows of the volume.
 //!
 //! Owned by the event loop of the NBD server. Must not know: requests, the gateway.
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// Pause before the kernel is offered another socket. It accepts one only after it has noticed that the last one died.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Pause after an error of the keeper.
+/// Pause after an error of the supervisor.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// The device, as far as nebd knows it.
@@ -22,7 +22,7 @@ const LONG_PAUSE: Duration = Duration::from_secs(1);
 pub struct Attachment {
     /// The device.
     pub device: Device,
-    keeper: OwnedFd,
+    supervisor: OwnedFd,
     /// The connection whose other end was given to the kernel.
     client: Option<ConnectionId>,
     asked: Option<Ask>,
@@ -34,7 +34,7 @@ pub struct Attachment {
     pub ends: bool,
 }
 
-/// The keeper's answer, as the event loop needs it.
+/// The supervisor's answer, as the event loop needs it.
 #[derive(Debug)]
 pub enum Answered {
     /// The device is there for the first time.
@@ -46,9 +46,9 @@ pub enum Answered {
 }
 
 impl Attachment {
-    /// `keeper` leads to the keeper.
-    pub fn new(device: Device, keeper: OwnedFd) -> Self {
-        Self { device, keeper, client: None, asked: None, size: None, again_at: None, ends: false }
+    /// `supervisor` leads to the supervisor.
+    pub fn new(device: Device, supervisor: OwnedFd) -> Self {
+        Self { device, supervisor, client: None, asked: None, size: None, again_at: None, ends: false }
     }
 
     /// Connects the device as soon as possible, if nothing was tried yet.
@@ -59,8 +59,8 @@ impl Attachment {
     }
 
     /// To be watched for answers.
-    pub fn keeper(&self) -> BorrowedFd<'_> {
-        self.keeper.as_fd()
+    pub fn supervisor(&self) -> BorrowedFd<'_> {
+        self.supervisor.as_fd()
     }
 
     /// When [`is_due`](Self::is_due) may become true.
@@ -76,7 +76,7 @@ impl Attachment {
     /// Gives the kernel a socket. Returns its other end, for the connection `client`.
     ///
     /// # Errors
-    /// If there is no descriptor left, or the keeper has ended.
+    /// If there is no descriptor left, or the supervisor has ended.
     pub fn attach(&mut self, client: ConnectionId, ask: Ask) -> io::Result<OwnedFd> {
         let (ours, kernels) =
             socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
@@ -107,7 +107,7 @@ impl Attachment {
     }
 
     fn tell(&mut self, ask: Ask, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
-        passing::send(self.keeper.as_fd(), &serde_json::to_vec(&ask)?, sockets)?;
+        passing::send(self.supervisor.as_fd(), &serde_json::to_vec(&ask)?, sockets)?;
         self.asked = Some(ask);
         Ok(())
     }
@@ -122,13 +122,13 @@ impl Attachment {
         is_kernels
     }
 
-    /// Takes the keeper's answer.
+    /// Takes the supervisor's answer.
     ///
     /// # Errors
-    /// If the keeper has ended. The device works on without it, but can not be resized.
+    /// If the supervisor has ended. The device works on without it, but can not be resized.
     pub fn answered(&mut self, now: Instant) -> io::Result<Answered> {
         let mut bytes = [0; DATAGRAM_BYTES];
-        let length = match passing::receive(self.keeper.as_fd(), &mut bytes, &mut Vec::new()) {
+        let length = match passing::receive(self.supervisor.as_fd(), &mut bytes, &mut Vec::new()) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Answered::Nothing),
             received => received?,
@@ -166,50 +166,50 @@ mod tests {
 
     const DEVICE: Device = Device(0);
 
-    /// An attachment, and the keeper's end of its socket.
+    /// An attachment, and the supervisor's end of its socket.
     fn pair() -> (Attachment, OwnedFd) {
         let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
-        let (ours, keepers) = pair.expect("pair");
-        (Attachment::new(DEVICE, ours), keepers)
+        let (ours, supervisors) = pair.expect("pair");
+        (Attachment::new(DEVICE, ours), supervisors)
     }
 
-    /// What the keeper hears, with the socket that comes with it.
-    fn heard(keeper: &OwnedFd) -> (Ask, Option<OwnedFd>) {
+    /// What the supervisor hears, with the socket that comes with it.
+    fn heard(supervisor: &OwnedFd) -> (Ask, Option<OwnedFd>) {
         let (mut bytes, mut sockets) = ([0; DATAGRAM_BYTES], Vec::new());
-        let length = passing::receive(keeper.as_fd(), &mut bytes, &mut sockets).expect("an ask");
+        let length = passing::receive(supervisor.as_fd(), &mut bytes, &mut sockets).expect("an ask");
         (serde_json::from_slice(&bytes[..length]).expect("json"), sockets.pop())
     }
 
-    fn tell(keeper: &OwnedFd, error: Option<&str>, size: u64) {
+    fn tell(supervisor: &OwnedFd, error: Option<&str>, size: u64) {
         let told = Told { error: error.map(str::to_owned), size };
-        passing::send(keeper.as_fd(), &serde_json::to_vec(&told).expect("json"), &[]).expect("sends");
+        passing::send(supervisor.as_fd(), &serde_json::to_vec(&told).expect("json"), &[]).expect("sends");
     }
 
     const ATTACH: Ask = Ask::Attach { size: 4096, block: 512, flags: 1, dead_seconds: 30, known: None };
 
     #[test]
     fn the_kernel_gets_a_new_socket_when_one_has_died() {
-        let (mut attachment, keeper) = pair();
+        let (mut attachment, supervisor) = pair();
         let now = Instant::now();
         assert!(!attachment.is_due(now), "the gateway has not accepted the volume yet");
         attachment.begin(now);
         assert!(attachment.is_due(now));
         let ours = attachment.attach(ConnectionId(7), ATTACH).expect("asks");
         assert!(!attachment.is_due(now + LONG_PAUSE), "one at a time");
-        let (ask, kernels) = heard(&keeper);
+        let (ask, kernels) = heard(&supervisor);
         assert_eq!(ask, ATTACH);
         drop(ours);
         let mut kernels = UnixStream::from(kernels.expect("a socket"));
         assert_eq!(kernels.read(&mut [0; 1]).expect("the other end is ours"), 0);
-        tell(&keeper, None, 4096);
+        tell(&supervisor, None, 4096);
         assert!(matches!(attachment.answered(now), Ok(Answered::Attached)));
 
         assert!(!attachment.lost(ConnectionId(3), Some(now)), "another client");
         assert!(attachment.lost(ConnectionId(7), Some(now)));
         assert!(!attachment.is_due(now) && attachment.is_due(now + PAUSE));
         attachment.attach(ConnectionId(8), ATTACH).expect("asks");
-        heard(&keeper);
-        tell(&keeper, Some("busy"), 4096);
+        heard(&supervisor);
+        tell(&supervisor, Some("busy"), 4096);
         assert!(
             matches!(attachment.answered(now), Ok(Answered::Nothing)),
             "an error is not the end any more"
@@ -223,34 +223,34 @@ mod tests {
 
     #[test]
     fn a_device_that_can_not_be_connected_at_first_is_refused() {
-        let (mut attachment, keeper) = pair();
+        let (mut attachment, supervisor) = pair();
         attachment.begin(Instant::now());
         attachment.attach(ConnectionId(7), ATTACH).expect("asks");
-        tell(&keeper, Some("in use"), 0);
+        tell(&supervisor, Some("in use"), 0);
         assert!(matches!(attachment.answered(Instant::now()), Ok(Answered::Refused(why)) if why == "in use"));
     }
 
     #[test]
     fn the_kernel_hears_of_growth_once() {
-        let (mut attachment, keeper) = pair();
+        let (mut attachment, supervisor) = pair();
         let now = Instant::now();
         attachment.resize(8192);
         attachment.begin(now);
         attachment.attach(ConnectionId(7), ATTACH).expect("asks");
-        assert_eq!(heard(&keeper).0, ATTACH, "not before it is connected");
+        assert_eq!(heard(&supervisor).0, ATTACH, "not before it is connected");
         // The device is from before, when the volume was smaller.
-        tell(&keeper, None, 2048);
+        tell(&supervisor, None, 2048);
         attachment.answered(now).expect("told");
         attachment.resize(4096);
         attachment.resize(8192);
-        assert_eq!(heard(&keeper).0, Ask::Resize(4096));
+        assert_eq!(heard(&supervisor).0, Ask::Resize(4096));
         assert!(attachment.is_resizing());
-        tell(&keeper, None, 4096);
+        tell(&supervisor, None, 4096);
         attachment.answered(now).expect("told");
         attachment.resize(4096);
         attachment.resize(1024);
         assert!(!attachment.is_resizing());
-        drop(keeper);
-        assert!(attachment.answered(now).is_err(), "the keeper has ended");
+        drop(supervisor);
+        assert!(attachment.answered(now).is_err(), "the supervisor has ended");
     }
 }

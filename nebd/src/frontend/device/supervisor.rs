@@ -1,11 +1,11 @@
-//! The keeper: the process that keeps its privileges for one device.
+//! The supervisor: the process that keeps its privileges for one device.
 //!
 //! Started instead of nebd by `main`, if the config has an `nbd_device`. Starts nebd with its own flags, and again whenever that dies.
 //! Must not know: the gateway, the protocol on the device's socket. It trusts nothing that nebd says: whatever nebd asks affects only this
 //! device, which shows nebd's data anyway.
 //!
-//! The device is disconnected when the keeper is told to stop, unless somebody uses it. Then it stays, and its requests wait for the next
-//! keeper, so a restart of the service goes unnoticed.
+//! The device is disconnected when the supervisor is told to stop, unless somebody uses it. Then it stays, and its requests wait for the
+//! next supervisor, so a restart of the service goes unnoticed.
 
 use super::{Ask, DATAGRAM_BYTES, Told};
 use crate::config::Known;
@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// The flag that tells nebd that its standard input leads to a keeper.
+/// The flag that tells nebd that its standard input leads to a supervisor.
 pub const KEPT: &str = "--kept";
 /// Pauses before a dead nebd is started again: at first, and at most. Requests of the device wait meanwhile.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
@@ -42,10 +42,10 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
     if let Err(error) = configure_io_flusher_behavior(true) {
         tracing::info!(%error, "nebd may wait for memory that its own device must free");
     }
-    let keeper =
-        Keeper { kernel: Kernel::open()?, device, backend: backend(volume), first: First::default() };
-    keeper.first.admit(serde_json::from_str(&keeper.known()).ok())?;
-    if let Some(taken) = device.taken().filter(|taken| taken.backend != keeper.backend) {
+    let supervisor =
+        Supervisor { kernel: Kernel::open()?, device, backend: backend(volume), first: First::default() };
+    supervisor.first.admit(serde_json::from_str(&supervisor.known()).ok())?;
+    if let Some(taken) = device.taken().filter(|taken| taken.backend != supervisor.backend) {
         bail!("{device} is in use, choose another device: backend={:?}", taken.backend);
     }
     let mut pause = Duration::ZERO;
@@ -58,25 +58,25 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let started = Instant::now();
-        let mut nebd = start(&flags, &keeper.known(), theirs)?;
+        let mut nebd = start(&flags, &supervisor.known(), theirs)?;
         // A nebd that is started again must not take the volume from a gateway that got it meanwhile.
         flags.retain(|flag| flag != "--force");
-        let answered = keeper.answer(&ours, &stop);
+        let answered = supervisor.answer(&ours, &stop);
         if answered.is_err() || is_readable(&stop) {
-            let left = keeper.leave();
+            let left = supervisor.leave();
             // A nebd whose device was disconnected ends by itself too.
             signal(&nebd, Signal::TERM);
             nebd.wait()?;
             return answered.and(left);
         }
         let status = nebd.wait()?;
-        if !keeper.is_attached() {
+        if !supervisor.is_attached() {
             return ended(status);
         }
         tracing::warn!(%device, %status, "nebd ended, the device waits for the next one");
         pause = next_pause(pause, started.elapsed());
         if wait(&[&stop], Some(pause))? {
-            return keeper.leave();
+            return supervisor.leave();
         }
     }
 }
@@ -112,7 +112,7 @@ fn signal(process: &Child, signal: Signal) {
 }
 
 /// The identity of the volume that the device showed first, which nebd tells before it serves anybody. The next nebd may open whatever
-/// the keeper remembers, so no later word of a nebd changes it.
+/// the supervisor remembers, so no later word of a nebd changes it.
 #[derive(Default)]
 struct First(OnceCell<(u64, u64)>);
 
@@ -124,19 +124,19 @@ impl First {
     }
 }
 
-struct Keeper {
+struct Supervisor {
     first: First,
     kernel: Kernel,
     device: Device,
     backend: String,
 }
 
-impl Keeper {
+impl Supervisor {
     fn is_attached(&self) -> bool {
         self.device.taken().is_some_and(|taken| taken.backend == self.backend)
     }
 
-    /// The file in which keepers remember what the kernel knows, for the next keeper of the device.
+    /// The file in which supervisors remember what the kernel knows, for the next supervisor of the device.
     fn memory(&self) -> PathBuf {
         PathBuf::from(RUN_DIR).join(format!("nbd{}.known", self.device.0))
     }

@@ -30,14 +30,14 @@ pub struct Carrier {
 }
 
 impl Carrier {
-    /// For a link that has just come up. Events of the ring's bell carry the token `bell`.
+    /// For a link that has just come up. Events of the ring's doorbell carry the token `doorbell`.
     ///
     /// # Errors
     /// Those of epoll_ctl.
-    pub fn new(link: &mut Link, poller: &Poller, bell: u64, version: LinkVersion) -> io::Result<Self> {
+    pub fn new(link: &mut Link, poller: &Poller, doorbell: u64, version: LinkVersion) -> io::Result<Self> {
         let left_over = link.left_over();
         let means = match link.take_ring() {
-            Some(ring) => Means::Ring(RingStream::new(ring, left_over, poller, bell)?),
+            Some(ring) => Means::Ring(RingStream::new(ring, left_over, poller, doorbell)?),
             None => Means::Lent(LentLink::new(left_over, version)),
         };
         Ok(Self { means, watching_out: false })
@@ -137,9 +137,9 @@ impl Carrier {
     }
 
     /// How many times the gateway had to be woken since the last call.
-    pub fn new_bells(&mut self) -> u64 {
+    pub fn new_doorbells(&mut self) -> u64 {
         match &mut self.means {
-            Means::Ring(ring) => ring.link().new_bells(),
+            Means::Ring(ring) => ring.link().new_doorbells(),
             Means::None | Means::Lent(_) => 0,
         }
     }

@@ -22,7 +22,7 @@ use crate::frontend::nbd::connection::{Connection, ConnectionId, Cut};
 use crate::frontend::nbd::pipes::Pipes;
 use crate::frontend::nbd::receive::SCRATCH_BYTES;
 use crate::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
-use crate::frontend::resources::NbdDoors;
+use crate::frontend::resources::NbdResources;
 use crate::frontend::{STOP_LIMIT, Serving};
 use crate::sys::allocator;
 use crate::sys::poller::Poller;
@@ -40,10 +40,10 @@ use std::time::{Duration, Instant};
 
 const STOP: u64 = 0;
 const LINK: u64 = 1;
-/// The bell of the link's ring, and completions of a lent file.
-const BELL: u64 = 2;
-/// Answers of a device's keeper.
-const KEEPER: u64 = 3;
+/// The doorbell of the link's ring, and completions of a lent file.
+const DOORBELL: u64 = 2;
+/// Answers of a device's supervisor.
+const SUPERVISOR: u64 = 3;
 const LISTENERS: u64 = 4;
 /// Connections are numbered from here up; smaller tokens are those above.
 const CONNECTIONS: u64 = 16;
@@ -61,7 +61,7 @@ pub struct Setup {
     /// How it is served over NBD.
     pub nbd: CheckedNbd,
     /// Sockets and the status file, already bound.
-    pub doors: NbdDoors,
+    pub resources: NbdResources,
     /// The link to the gateway, not connected yet.
     pub link: Link,
     /// The volume, as far as it is known before the gateway has accepted it.
@@ -117,20 +117,20 @@ impl EventLoop {
     /// # Errors
     /// If there is no descriptor left.
     pub fn new(setup: Setup) -> anyhow::Result<Self> {
-        let Setup { config, nbd, doors, link, volume, stop, serving } = setup;
+        let Setup { config, nbd, resources, link, volume, stop, serving } = setup;
         let poller = Poller::new()?;
         poller.add(stop.as_fd(), STOP, EventFlags::IN)?;
-        if let Some(attachment) = &doors.attachment {
-            poller.add(attachment.keeper(), KEEPER, EventFlags::IN)?;
+        if let Some(attachment) = &resources.attachment {
+            poller.add(attachment.supervisor(), SUPERVISOR, EventFlags::IN)?;
         }
-        let lent = Lent::new(config.volume.to_string(), doors.ring, &poller, BELL)?;
+        let lent = Lent::new(config.volume.to_string(), resources.ring, &poller, DOORBELL)?;
         Ok(Self {
             config,
             nbd,
             poller,
             stop,
-            listeners: doors.listeners,
-            attachment: doors.attachment,
+            listeners: resources.listeners,
+            attachment: resources.attachment,
             accept_paused: None,
             connections: BTreeMap::new(),
             next_connection: CONNECTIONS,
@@ -143,8 +143,8 @@ impl EventLoop {
             volume,
             scratch: vec![0; SCRATCH_BYTES],
             serving,
-            takeover: doors.takeover,
-            status_file: doors.status,
+            takeover: resources.takeover,
+            status_file: resources.status,
             is_open: false,
             stopping: None,
             idle_at: None,
@@ -179,8 +179,8 @@ impl EventLoop {
                     STOP => self.begin_stop()?,
                     LINK => self.link_ready()?,
                     // `settle` looks for completions in every turn.
-                    BELL => {}
-                    KEEPER => self.keeper_ready()?,
+                    DOORBELL => {}
+                    SUPERVISOR => self.supervisor_ready()?,
                     listener if listener < CONNECTIONS => self.accept((listener - LISTENERS) as usize),
                     connection => self.client_ready(ConnectionId(connection), *flags),
                 }
@@ -275,11 +275,11 @@ impl EventLoop {
                     if let Err(why) = self.take_file() {
                         return self.link_failed(&why);
                     }
-                    self.carrier = Carrier::new(&mut self.link, &self.poller, BELL, accepted.version)
-                        .context("watch the bell of a link")?;
+                    self.carrier = Carrier::new(&mut self.link, &self.poller, DOORBELL, accepted.version)
+                        .context("watch the doorbell of a link")?;
                     self.tell_state();
                     if !self.is_open && self.stopping.is_none() {
-                        self.open_doors()?;
+                        self.open_resources()?;
                     }
                 }
                 Err(why) => return self.link_failed(&why),
@@ -313,7 +313,7 @@ impl EventLoop {
     }
 
     /// Lets clients connect. Called when the gateway serves the volume for the first time.
-    fn open_doors(&mut self) -> anyhow::Result<()> {
+    fn open_resources(&mut self) -> anyhow::Result<()> {
         if let Some(attachment) = &mut self.attachment {
             attachment.begin(self.volume.now);
             return Ok(());
@@ -557,7 +557,7 @@ impl EventLoop {
             if let Err(why) = self.carrier.flush(&self.link, &mut self.volume, &self.poller, LINK) {
                 self.link_failed(&why)?;
             }
-            self.volume.metrics.link_wakeups.inc_by(self.carrier.new_bells());
+            self.volume.metrics.link_wakeups.inc_by(self.carrier.new_doorbells());
             self.want_back();
             caught_up |= self.flush_clients();
             let more = self.take_stock() | self.volume.area.is_relieved() | caught_up;

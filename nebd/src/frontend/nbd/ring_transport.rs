@@ -28,7 +28,7 @@ pub struct RingStream {
 }
 
 impl RingStream {
-    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's bell carry `token`.
+    /// For a link that has just come up. `left_over` is what followed the welcome; events of the ring's doorbell carry `token`.
     ///
     /// # Errors
     /// Those of epoll_ctl.

@@ -16,7 +16,7 @@ use crate::backend::status_file::{State, Status};
 use crate::config::CheckedVhost;
 use crate::config::Kind;
 use crate::frontend::listener::ACCEPT_PAUSE;
-use crate::frontend::resources::VhostDoors;
+use crate::frontend::resources::VhostResources;
 use crate::frontend::vhost::connection::Closed;
 use crate::frontend::vhost::device::Shape;
 use crate::frontend::vhost::order::{Done, Mailbox, Order, Report};
@@ -35,7 +35,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use worker_pool::Crew;
+use worker_pool::WorkerPool;
 
 const STOP: u64 = 0;
 const REPORTS: u64 = 1;
@@ -54,7 +54,7 @@ pub struct Setup {
     /// The device's part of the config.
     pub device: CheckedVhost,
     /// Where the front-end connects.
-    pub doors: VhostDoors,
+    pub resources: VhostResources,
     /// The hello with which the first worker opens the volume.
     pub hello: Hello,
     /// The mailboxes for orders, one for each worker.
@@ -84,8 +84,8 @@ struct Control {
     /// The config refuses writes, even if the volume allows them.
     read_only: bool,
     device: CheckedVhost,
-    doors: VhostDoors,
-    crew: Crew,
+    resources: VhostResources,
+    worker_pool: WorkerPool,
     reports: Arc<Mailbox<Report>>,
     metrics: Metrics,
     stop: OwnedFd,
@@ -111,14 +111,14 @@ impl Control {
     fn new(setup: Setup) -> anyhow::Result<Self> {
         let poller = Poller::new().context("create an epoll instance")?;
         poller.add(setup.stop.as_fd(), STOP, EventFlags::IN)?;
-        poller.add(setup.reports.bell(), REPORTS, EventFlags::IN)?;
+        poller.add(setup.reports.doorbell(), REPORTS, EventFlags::IN)?;
         Ok(Self {
             read_only: setup.export.read_only,
             export: setup.export,
             device: setup.device,
-            doors: setup.doors,
+            resources: setup.resources,
             volume: setup.hello.volume.clone(),
-            crew: Crew::new(setup.workers, setup.hello),
+            worker_pool: WorkerPool::new(setup.workers, setup.hello),
             reports: setup.reports,
             metrics: setup.metrics,
             stop: setup.stop,
@@ -166,7 +166,7 @@ impl Control {
     }
 
     fn is_done(&self) -> bool {
-        self.stopping.is_some_and(|limit| self.crew.is_quiet() || Instant::now() >= limit)
+        self.stopping.is_some_and(|limit| self.worker_pool.is_quiet() || Instant::now() >= limit)
     }
 
     fn begin_stop(&mut self) -> anyhow::Result<()> {
@@ -178,7 +178,7 @@ impl Control {
         self.poller.modify(self.stop.as_fd(), STOP, EventFlags::empty())?;
         if let Some(front) = &mut self.front {
             tracing::info!("stopping, unanswered requests are finished first");
-            self.crew.order(front.device.wind_down());
+            self.worker_pool.order(front.device.wind_down());
         }
         self.watch_listener()?;
         self.watch()
@@ -200,7 +200,7 @@ impl Control {
                     );
                 }
                 Report::Lost { worker } => {
-                    self.lost |= self.crew.lost(worker);
+                    self.lost |= self.worker_pool.lost(worker);
                     self.tell_state();
                 }
                 Report::Waits { worker, waits } => {
@@ -225,9 +225,9 @@ impl Control {
         } else {
             State::Waiting
         };
-        let turn = Turn::of(self.lost, self.doors.takeover.as_deref());
+        let turn = Turn::of(self.lost, self.resources.takeover.as_deref());
         self.metrics.show(turn);
-        self.doors.status.tell(state, turn);
+        self.resources.status.tell(state, turn);
     }
 
     /// Handles a worker's report that a gateway serves the volume, for the first time or again.
@@ -235,9 +235,9 @@ impl Control {
         let known = self.export.geometry.size;
         self.export.update(accepted, self.read_only);
         self.grown(known);
-        self.crew.accepted(accepted.identity);
+        self.worker_pool.accepted(accepted.identity);
         if !self.open && self.stopping.is_none() {
-            self.open_doors(accepted.identity)?;
+            self.open_resources(accepted.identity)?;
         }
         self.announce();
         self.tell_state();
@@ -249,11 +249,11 @@ impl Control {
         self.export.geometry.size = self.export.geometry.size.max(size);
     }
 
-    fn open_doors(&mut self, identity: Identity) -> anyhow::Result<()> {
+    fn open_resources(&mut self, identity: Identity) -> anyhow::Result<()> {
         let wanted = self.device.serial.clone();
         let serial = self.serial.get_or_init(|| wanted.unwrap_or_else(|| serial::of(&self.volume, identity)));
-        self.doors.listener.open()?;
-        self.poller.add(self.doors.listener.socket(), LISTENER, EventFlags::empty())?;
+        self.resources.listener.open()?;
+        self.poller.add(self.resources.listener.socket(), LISTENER, EventFlags::empty())?;
         self.open = true;
         let path = self.device.socket.display().to_string();
         let status = Status {
@@ -265,12 +265,12 @@ impl Control {
             queues: Some(self.device.queues),
             serial: Some(serial.clone()),
             read_only: self.read_only,
-            metrics: self.doors.status.metrics,
+            metrics: self.resources.status.metrics,
             state: State::Serving,
-            turn: Turn::of(self.lost, self.doors.takeover.as_deref()),
+            turn: Turn::of(self.lost, self.resources.takeover.as_deref()),
             version: spline_process::VERSION.to_owned(),
         };
-        self.doors.status.publish(status).context("write the status file, check runtime_dir")?;
+        self.resources.status.publish(status).context("write the status file, check runtime_dir")?;
         // The receiver may be gone.
         let _ = self.serving.send(Serving { uris: vec![path] });
         self.watch_listener()
@@ -287,7 +287,7 @@ impl Control {
     }
 
     fn obeyed(&mut self, worker: usize, done: Done) -> anyhow::Result<()> {
-        self.crew.obeyed(worker, done);
+        self.worker_pool.obeyed(worker, done);
         let Some(front) = &mut self.front else { return Ok(()) };
         if let Done::Stopped { queue, next_available } = done
             && self.stopping.is_none()
@@ -295,10 +295,10 @@ impl Control {
             let reply = front.device.drained(queue, next_available);
             front.hold(reply);
         }
-        if matches!(done, Done::Abandoned) && self.crew.has_abandoned() && self.stopping.is_none() {
+        if matches!(done, Done::Abandoned) && self.worker_pool.has_abandoned() && self.stopping.is_none() {
             match front.device.release() {
                 Ok(orders) => {
-                    self.crew.order(orders);
+                    self.worker_pool.order(orders);
                     front.catch_up();
                 }
                 Err(refusal) => return self.part(&Ended::Refused(refusal)),
@@ -317,7 +317,7 @@ impl Control {
             // The second front-end is not accepted, only logged. Edge-triggered events come once for each.
             Some(_) => EventFlags::IN | EventFlags::ET,
         };
-        self.poller.modify(self.doors.listener.socket(), LISTENER, flags).context("watch the listener")
+        self.poller.modify(self.resources.listener.socket(), LISTENER, flags).context("watch the listener")
     }
 
     fn accept(&mut self) -> anyhow::Result<()> {
@@ -329,7 +329,7 @@ impl Control {
             );
             return Ok(());
         }
-        match self.doors.listener.accept() {
+        match self.resources.listener.accept() {
             Ok(None) => Ok(()),
             Ok(Some(socket)) => self.greet(socket),
             Err(error) => {
@@ -347,13 +347,13 @@ impl Control {
             tracing::error!(%error, "front-end cannot be watched");
             return Ok(());
         }
-        self.front = Some(Front::new(socket, &self.export, shape, !self.crew.has_abandoned()));
+        self.front = Some(Front::new(socket, &self.export, shape, !self.worker_pool.has_abandoned()));
         self.metrics.connects.inc();
         self.metrics.connections.set(1);
-        tracing::info!(volume = %self.volume, held = !self.crew.has_abandoned(), "front-end connected");
+        tracing::info!(volume = %self.volume, held = !self.worker_pool.has_abandoned(), "front-end connected");
         if std::mem::take(&mut self.lost) {
             // The front-end connected after the volume was lost, so it has seen no data older than the other gateway's writes.
-            self.crew.reopen();
+            self.worker_pool.reopen();
             self.tell_state();
         }
         self.watch_listener()
@@ -363,7 +363,7 @@ impl Control {
         let gone = flags.intersects(EventFlags::HUP | EventFlags::RDHUP | EventFlags::ERR);
         let Some(front) = &self.front else { return Ok(()) };
         // While no messages are read, nothing else shows that the front-end has disconnected.
-        if gone && (self.stopping.is_some() || !front.reads(&self.crew)) {
+        if gone && (self.stopping.is_some() || !front.reads(&self.worker_pool)) {
             return self.part(&Ended::Closed(Closed::Gone));
         }
         self.proceed()
@@ -373,7 +373,7 @@ impl Control {
     fn proceed(&mut self) -> anyhow::Result<()> {
         for _ in 0..MESSAGES_PER_TURN {
             let Some(front) = &mut self.front else { return Ok(()) };
-            match front.step(&mut self.crew, self.stopping.is_some()) {
+            match front.step(&mut self.worker_pool, self.stopping.is_some()) {
                 Ok(front::Step::Idle) => break,
                 Ok(front::Step::Message) => {}
                 Ok(front::Step::Refused(reason)) => {
@@ -385,7 +385,7 @@ impl Control {
         }
         // The last message of this turn may have left a reply. It must be sent, because no further message is read before it.
         if let Some(front) = &mut self.front
-            && let Err(ended) = front.send(&self.crew)
+            && let Err(ended) = front.send(&self.worker_pool)
         {
             return self.part(&ended);
         }
@@ -395,7 +395,7 @@ impl Control {
     /// Watches the front-end's socket for whatever can be done next. Its end is always reported.
     fn watch(&mut self) -> anyhow::Result<()> {
         let Some(front) = &mut self.front else { return Ok(()) };
-        let reads = front.reads(&self.crew) && self.stopping.is_none();
+        let reads = front.reads(&self.worker_pool) && self.stopping.is_none();
         self.waiting_since = match (reads, self.waits) {
             (false, false) => Some(Instant::now()),
             (false, true) => self.waiting_since,
@@ -425,7 +425,7 @@ impl Control {
         self.waits = false;
         self.waiting_since = None;
         self.metrics.connections.set(0);
-        self.crew.abandon();
+        self.worker_pool.abandon();
         self.watch_listener()
     }
 }

@@ -12,7 +12,7 @@ pub use refusal::Refusal;
 use super::config::{self, ConfigSpace};
 use super::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
 use super::message::{Body, Header, InflightPlace, QueueAddresses, QueueNumber, Reply, Request};
-use super::order::{Bell, Order};
+use super::order::{Doorbell, Order};
 use super::record::{InflightRegion, QueueRecord};
 use crate::backend::export::Export;
 use queue::{Phase, QueueState};
@@ -140,8 +140,8 @@ impl Device {
             Request::SetVringBase(base) => self.set_base(base),
             Request::GetVringBase { queue } => self.stop(queue),
             Request::SetVringKick { queue, fd } => self.kick(queue, fd),
-            Request::SetVringCall { queue, fd } => self.set_bell(queue, Bell::Call, fd),
-            Request::SetVringErr { queue, fd } => self.set_bell(queue, Bell::Error, fd),
+            Request::SetVringCall { queue, fd } => self.set_doorbell(queue, Doorbell::Call, fd),
+            Request::SetVringErr { queue, fd } => self.set_doorbell(queue, Doorbell::Error, fd),
             Request::SetVringEnable { queue, enabled } => self.enable(queue, enabled),
             Request::SetBackendReqFd(fd) => {
                 self.needs(config::PROTOCOL_BACKEND_REQ)?;
@@ -306,17 +306,17 @@ impl Device {
         }
     }
 
-    fn set_bell(&mut self, queue: u32, bell: Bell, fd: Option<OwnedFd>) -> Result<Turn, Refusal> {
+    fn set_doorbell(&mut self, queue: u32, doorbell: Doorbell, fd: Option<OwnedFd>) -> Result<Turn, Refusal> {
         let (queue, state) = self.queue(queue)?;
-        let ours = state.bell(bell);
+        let ours = state.doorbell(doorbell);
         *ours = fd;
         if state.phase != Phase::Running {
             return Ok(Turn::default());
         }
-        let ours = state.bell(bell);
+        let ours = state.doorbell(doorbell);
         // The device does not keep the kick, because a queue that was stopped needs a new one to start.
-        let fd = if bell == Bell::Kick { ours.take() } else { queue::duplicate(ours) };
-        Ok(Turn { orders: vec![Order::Bell { queue, bell, fd }], ..Turn::default() })
+        let fd = if doorbell == Doorbell::Kick { ours.take() } else { queue::duplicate(ours) };
+        Ok(Turn { orders: vec![Order::Doorbell { queue, doorbell, fd }], ..Turn::default() })
     }
 
     /// Sets the kick descriptor, which also starts the queue.
@@ -324,7 +324,7 @@ impl Device {
         let memory = Arc::clone(&self.memory);
         let (number, state) = self.queue(queue)?;
         if state.phase != Phase::Stopped {
-            return self.set_bell(queue, Bell::Kick, fd);
+            return self.set_doorbell(queue, Doorbell::Kick, fd);
         }
         let rings = state.find(&memory)?;
         self.record(number)?;

@@ -283,15 +283,15 @@ impl Fields<'_> {
             SET_VRING_BASE => Request::SetVringBase(self.queue_number()?),
             GET_VRING_BASE => Request::GetVringBase { queue: self.queue_number()?.queue },
             SET_VRING_KICK => {
-                let (queue, fd) = self.bell()?;
+                let (queue, fd) = self.doorbell()?;
                 Request::SetVringKick { queue, fd }
             }
             SET_VRING_CALL => {
-                let (queue, fd) = self.bell()?;
+                let (queue, fd) = self.doorbell()?;
                 Request::SetVringCall { queue, fd }
             }
             SET_VRING_ERR => {
-                let (queue, fd) = self.bell()?;
+                let (queue, fd) = self.doorbell()?;
                 Request::SetVringErr { queue, fd }
             }
             SET_VRING_ENABLE => self.enable()?,
@@ -375,7 +375,7 @@ impl Fields<'_> {
         }
     }
 
-    fn bell(&mut self) -> Result<(u32, Option<OwnedFd>), MessageError> {
+    fn doorbell(&mut self) -> Result<(u32, Option<OwnedFd>), MessageError> {
         let word = self.u64()?;
         if word & !(QUEUE_MASK | NO_DESCRIPTOR) != 0 {
             return Err(self.field("index_and_flag", word));

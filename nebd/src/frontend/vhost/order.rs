@@ -54,7 +54,7 @@ pub struct QueueStart {
 
 /// The purpose of a queue's descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Bell {
+pub enum Doorbell {
     /// The guest notifies the device.
     Kick,
     /// The device notifies the guest.
@@ -74,11 +74,11 @@ pub enum Order {
         queue: u16,
     },
     /// A queue has another descriptor, or none.
-    Bell {
+    Doorbell {
         /// The queue.
         queue: u16,
         /// What for.
-        bell: Bell,
+        doorbell: Doorbell,
         /// The descriptor.
         fd: Option<OwnedFd>,
     },
@@ -172,7 +172,7 @@ pub enum Done {
 #[derive(Debug)]
 pub struct Mailbox<T> {
     letters: Mutex<VecDeque<T>>,
-    bell: OwnedFd,
+    doorbell: OwnedFd,
 }
 
 impl<T> Mailbox<T> {
@@ -181,27 +181,27 @@ impl<T> Mailbox<T> {
     /// # Errors
     /// If there is no descriptor left.
     pub fn new() -> io::Result<Self> {
-        let bell = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self { letters: Mutex::default(), bell })
+        let doorbell = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        Ok(Self { letters: Mutex::default(), doorbell })
     }
 
     /// Adds a message and wakes the reader. Bounded by the orders that control waits for: a few for each queue.
     pub fn put(&self, letter: T) {
         self.letters.lock().unwrap_or_else(PoisonError::into_inner).push_back(letter);
         // Writing fails only if the counter is full; then the reader is awake already.
-        let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.doorbell, &1u64.to_ne_bytes());
     }
 
     /// Removes and returns all messages.
     pub fn take(&self) -> VecDeque<T> {
         let mut count = [0; 8];
         // EAGAIN means that no message has come since the last call.
-        let _ = rustix::io::read(&self.bell, &mut count);
+        let _ = rustix::io::read(&self.doorbell, &mut count);
         std::mem::take(&mut self.letters.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Readable when there is a message.
-    pub fn bell(&self) -> BorrowedFd<'_> {
-        self.bell.as_fd()
+    pub fn doorbell(&self) -> BorrowedFd<'_> {
+        self.doorbell.as_fd()
     }
 }

@@ -102,7 +102,7 @@ pub enum QueueError {
     Record(#[from] RecordError),
     /// A descriptor that is not an eventfd.
     #[error("front-end passed an unusable descriptor: error={0}")]
-    Bell(String),
+    Doorbell(String),
 }
 
 /// A chain of descriptors, copied so that the guest cannot change it. Reused for each fetch.

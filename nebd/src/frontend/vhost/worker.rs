@@ -30,7 +30,7 @@ use crate::backend::link::Link;
 use crate::backend::link::lent_file::LentLink;
 use crate::backend::takeover::Takeover;
 use crate::frontend::vhost::memory::{GuestMemory, Segment};
-use crate::frontend::vhost::order::{Bell, Done, Mailbox, Order, Report};
+use crate::frontend::vhost::order::{Done, Doorbell, Mailbox, Order, Report};
 use crate::frontend::vhost::pending_request::Asked;
 use crate::frontend::vhost::queue::{Chain, QueueError};
 use crate::frontend::vhost::ring_transport::RingStream;
@@ -52,8 +52,8 @@ use std::time::{Duration, Instant};
 
 const ORDERS: u64 = 0;
 const LINK: u64 = 1;
-/// The bell of the link's ring, and completions of a lent file.
-const BELL: u64 = 2;
+/// The doorbell of the link's ring, and completions of a lent file.
+const DOORBELL: u64 = 2;
 /// Queues are numbered from here up.
 const QUEUES: u64 = 16;
 /// Chains fetched from one queue before the next queue gets its turn.
@@ -184,9 +184,9 @@ impl Worker {
     /// If there is no descriptor left.
     pub fn new(setup: Setup, open: Option<Hello>, ring: Option<Ring>) -> anyhow::Result<Self> {
         let poller = Poller::new().context("create an epoll instance")?;
-        poller.add(setup.orders.bell(), ORDERS, EventFlags::IN)?;
+        poller.add(setup.orders.doorbell(), ORDERS, EventFlags::IN)?;
         let volume = setup.metrics.volume().to_owned();
-        let lent = Lent::new(volume, ring, &poller, BELL).context("prepare for a lent file")?;
+        let lent = Lent::new(volume, ring, &poller, DOORBELL).context("prepare for a lent file")?;
         let now = Instant::now();
         Ok(Self {
             link: open
@@ -249,7 +249,7 @@ impl Worker {
                     ORDERS => self.obey_all(),
                     LINK => self.link_ready()?,
                     // `settle` looks for completions in every turn.
-                    BELL => {}
+                    DOORBELL => {}
                     queue => self.kicked((queue - QUEUES) as u16, *flags),
                 }
             }
@@ -321,8 +321,8 @@ impl Worker {
         };
         if let Err(error) = result {
             // epoll would report the broken descriptor for ever.
-            if served.set(Bell::Kick, None, &self.poller, QUEUES + u64::from(queue)).is_ok() {
-                self.break_down(queue, QueueError::Bell(error.to_string()));
+            if served.set(Doorbell::Kick, None, &self.poller, QUEUES + u64::from(queue)).is_ok() {
+                self.break_down(queue, QueueError::Doorbell(error.to_string()));
             }
         }
     }
@@ -373,7 +373,7 @@ impl Worker {
     fn finish(&mut self) {
         self.setup.metrics.inflight.set(self.table.len() as i64);
         if let Carrier::Ring(ring) = &mut self.carrier {
-            self.setup.metrics.link_wakeups.inc_by(ring.link().new_bells());
+            self.setup.metrics.link_wakeups.inc_by(ring.link().new_doorbells());
         }
         let flushed = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
         let flushed: Vec<u16> = flushed.map(|(queue, _)| *queue).collect();

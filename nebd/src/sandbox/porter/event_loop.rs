@@ -46,15 +46,15 @@ struct Call {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Gone {
     Nebd,
-    Deputy,
+    Standby,
 }
 
-/// All that a porter and its deputy share.
+/// All that a porter and its standby share.
 pub(super) struct Desk {
     orders: Orders,
     files: Files,
     pub(super) asks: OwnedFd,
-    /// The use of each grant. A file in memory, so that the deputy gives no right a second time.
+    /// The use of each grant. A file in memory, so that the standby gives no right a second time.
     ledger: File,
 }
 
@@ -65,13 +65,13 @@ impl Desk {
         Ok(desk)
     }
 
-    /// Works until nebd or the other end of `deputy` is gone. nebd repeats the hellos that were not answered by then.
-    pub(super) fn work(&self, deputy: Option<BorrowedFd<'_>>) -> io::Result<Gone> {
+    /// Works until nebd or the other end of `standby` is gone. nebd repeats the hellos that were not answered by then.
+    pub(super) fn work(&self, standby: Option<BorrowedFd<'_>>) -> io::Result<Gone> {
         let mut calls: Vec<(Call, OwnedFd)> = Vec::new();
         loop {
             let mut watched = vec![
                 PollFd::new(&self.asks, PollFlags::IN | PollFlags::RDHUP),
-                PollFd::from_borrowed_fd(deputy.unwrap_or(self.asks.as_fd()), PollFlags::RDHUP),
+                PollFd::from_borrowed_fd(standby.unwrap_or(self.asks.as_fd()), PollFlags::RDHUP),
             ];
             for (call, asker) in &calls {
                 watched.extend([
@@ -85,7 +85,7 @@ impl Desk {
             }
             let ready: Vec<bool> = watched.iter().map(|it| !it.revents().is_empty()).collect();
             if ready[1] {
-                return Ok(Gone::Deputy);
+                return Ok(Gone::Standby);
             }
             for ((call, asker), ready) in std::mem::take(&mut calls).into_iter().zip(ready[2..].chunks(2)) {
                 match ready {

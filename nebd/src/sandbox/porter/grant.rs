@@ -25,7 +25,7 @@ pub struct Grant {
     pub(super) shared: bool,
     pub(super) force: bool,
     pub(super) migrate: bool,
-    /// The volume that a block device shows already. Its keeper lets no nebd change that.
+    /// The volume that a block device shows already. Its supervisor lets no nebd change that.
     pub(super) known: Option<Known>,
 }
 

@@ -1,8 +1,8 @@
-//! Start and end of the porter's process, and of its deputy.
+//! Start and end of the porter's process, and of its standby.
 //!
 //! Called by `main`. The porter is forked before nebd has sockets, locks or rings, so it keeps none of them alive. A confined nebd cannot
-//! start another one. So the porter has a deputy, which sleeps; whichever of the two outlives the other is the porter, and forks a new
-//! deputy. Both end when nebd ends, and only then: they ignore the signals that stop nebd, which needs them while it stops.
+//! start another one. So the porter has a standby, which sleeps; whichever of the two outlives the other is the porter, and forks a new
+//! standby. Both end when nebd ends, and only then: they ignore the signals that stop nebd, which needs them while it stops.
 
 use super::event_loop::{Desk, Gone, Orders, answer};
 use super::files::Files;
@@ -20,7 +20,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Pause before a porter that has failed ends. Its deputy may fail in the same way, and they must not fork without rest.
+/// Pause before a porter that has failed ends. Its standby may fail in the same way, and they must not fork without rest.
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A [`Reach`] on its way to the porter. Unlike paths, these strings need not be UTF-8 to be encoded.
@@ -100,7 +100,7 @@ fn prepare(orders: Orders, user: Option<&str>, asks: OwnedFd, briefed: &UnixStre
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
     rustix::thread::set_name(c"spline-porter")?;
-    // Standard input may lead to a device's keeper, which learns from it that nebd has ended.
+    // Standard input may lead to a device's supervisor, which learns from it that nebd has ended.
     rustix::stdio::dup2_stdin(rustix::pipe::pipe()?.0)?;
     let (removed, renamed): Briefing = serde_json::from_reader(BufReader::new(briefed))?;
     let reach = Reach {
@@ -112,31 +112,31 @@ fn prepare(orders: Orders, user: Option<&str>, asks: OwnedFd, briefed: &UnixStre
     Ok(desk)
 }
 
-/// Returns, in porter and deputy, when nebd has ended.
+/// Returns, in porter and standby, when nebd has ended.
 fn serve(desk: &Desk) -> io::Result<()> {
     loop {
-        let (porter, deputy) = UnixStream::pair()?;
+        let (porter, standby) = UnixStream::pair()?;
         // SAFETY: the porter starts no thread.
         match unsafe { fork() } {
             Ok(Some(pid)) => {
-                drop(deputy);
+                drop(standby);
                 let gone = desk.work(Some(porter.as_fd()))?;
                 drop(porter);
                 reap(pid);
                 if gone == Gone::Nebd {
                     return Ok(());
                 }
-                tracing::warn!("the deputy of nebd's porter has died, another one is started");
+                tracing::warn!("the standby of nebd's porter has died, another one is started");
             }
             Ok(None) => {
                 drop(porter);
-                if !hangs_up(&deputy, None) || hangs_up(&desk.asks, Some(Duration::ZERO)) {
+                if !hangs_up(&standby, None) || hangs_up(&desk.asks, Some(Duration::ZERO)) {
                     return Ok(());
                 }
-                tracing::warn!("nebd's porter has died, its deputy continues");
+                tracing::warn!("nebd's porter has died, its standby continues");
             }
             Err(error) => {
-                tracing::warn!(%error, "nebd's porter works without a deputy");
+                tracing::warn!(%error, "nebd's porter works without a standby");
                 return desk.work(None).map(drop);
             }
         }

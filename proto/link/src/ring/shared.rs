@@ -1,13 +1,13 @@
-//! A ring in a memfd, with its two bells. Their descriptors travel over the link's socket.
+//! A ring in a memfd, with its two doorbells. Their descriptors travel over the link's socket.
 //!
 //! nebd makes it ([`NebdRing::create`]), and the gateway adopts it ([`GatewayRing::adopt`]) unless the memory could be truncated. Both
-//! types forward to the ends of [`ring`](super), and ring the other side's bell when that is needed.
+//! types forward to the ends of [`ring`](super), and ring the other side's doorbell when that is needed.
 //!
-//! `guest_cannot_crash_us`: nothing that nebd does to a bell may block the gateway. The gateway's bell is an eventfd, which the gateway
-//! only watches for edges. It neither reads nor writes it, because nebd could fill it or make it blocking. nebd's bell is a socket pair.
-//! The gateway sends to one end, and each call itself demands not to wait, whatever nebd does to the descriptor. nebd watches the other
-//! end for edges too. The gateway never reads a socket of nebd's, because a reader in nebd could hold the kernel's lock that a second
-//! reader waits for.
+//! `guest_cannot_crash_us`: nothing that nebd does to a doorbell may block the gateway. The gateway's doorbell is an eventfd, which the
+//! gateway only watches for edges. It neither reads nor writes it, because nebd could fill it or make it blocking. nebd's doorbell is a
+//! socket pair. The gateway sends to one end, and each call itself demands not to wait, whatever nebd does to the descriptor. nebd watches
+//! the other end for edges too. The gateway never reads a socket of nebd's, because a reader in nebd could hold the kernel's lock that a
+//! second reader waits for.
 
 use super::{Cells, GatewayEnd, NebdEnd, Piece, Places, Position, RingAnswer};
 use crate::error::LinkError;
@@ -29,9 +29,9 @@ pub enum RingError {
     /// The other side could truncate the memory.
     #[error("memory of a ring is not sealed against shrinking")]
     NotSealed,
-    /// A bell is not of the right kind.
-    #[error("bell of a ring cannot be used: error={0}")]
-    Bell(#[from] io::Error),
+    /// A doorbell is not of the right kind.
+    #[error("doorbell of a ring cannot be used: error={0}")]
+    Doorbell(#[from] io::Error),
     /// The memory does not contain a valid ring.
     #[error(transparent)]
     Contract(#[from] LinkError),
@@ -42,9 +42,9 @@ pub enum RingError {
 pub struct RingFds {
     /// The memory.
     pub memory: OwnedFd,
-    /// The gateway's bell: an eventfd.
+    /// The gateway's doorbell: an eventfd.
     pub to_gateway: OwnedFd,
-    /// The gateway's end of nebd's bell: a unix stream socket.
+    /// The gateway's end of nebd's doorbell: a unix stream socket.
     pub to_nebd: OwnedFd,
 }
 
@@ -69,9 +69,9 @@ impl Cells for MappedCells {
     }
 }
 
-/// The byte that is sent to ring nebd's bell.
+/// The byte that is sent to ring nebd's doorbell.
 const RUNG: u8 = b'!';
-/// After so many sleeps nebd empties its bell. The gateway rings at most once for each sleep, and the smallest socket that Linux makes
+/// After so many sleeps nebd empties its doorbell. The gateway rings at most once for each sleep, and the smallest socket that Linux makes
 /// has room for as many bytes.
 const SLEEPS_UNTIL_EMPTIED: usize = 4;
 
@@ -80,10 +80,10 @@ const SLEEPS_UNTIL_EMPTIED: usize = 4;
 pub struct NebdRing {
     end: NebdEnd<MappedCells>,
     to_gateway: OwnedFd,
-    bell: OwnedFd,
-    /// Number of sleeps since the bell was last emptied.
+    doorbell: OwnedFd,
+    /// Number of sleeps since the doorbell was last emptied.
     sleeps: usize,
-    bells: u64,
+    doorbells: u64,
 }
 
 impl NebdRing {
@@ -97,24 +97,24 @@ impl NebdRing {
         let to_gateway = rustix::event::eventfd(0, flags).map_err(io::Error::from)?;
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let pair = rustix::net::socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None);
-        let (bell, to_nebd) = pair.map_err(io::Error::from)?;
+        let (doorbell, to_nebd) = pair.map_err(io::Error::from)?;
         let fds = RingFds {
             memory: memory.fd().try_clone_to_owned()?,
             to_gateway: to_gateway.try_clone()?,
             to_nebd,
         };
         let end = NebdEnd::new(MappedCells(memory), Places::REAL);
-        Ok((Self { end, to_gateway, bell, sleeps: 0, bells: 0 }, fds))
+        Ok((Self { end, to_gateway, doorbell, sleeps: 0, doorbells: 0 }, fds))
     }
 
     /// The socket that wakes nebd. It must be watched for edges, because it is rarely emptied.
-    pub fn bell(&self) -> BorrowedFd<'_> {
-        self.bell.as_fd()
+    pub fn doorbell(&self) -> BorrowedFd<'_> {
+        self.doorbell.as_fd()
     }
 
     /// How many times the gateway had to be woken.
-    pub fn bells(&self) -> u64 {
-        self.bells
+    pub fn doorbells(&self) -> u64 {
+        self.doorbells
     }
 
     /// [`NebdEnd::has_room`].
@@ -133,7 +133,7 @@ impl NebdRing {
     /// Calls [`NebdEnd::publish`], and wakes the gateway if it sleeps.
     pub fn publish(&mut self) {
         if self.end.publish() {
-            self.bells += 1;
+            self.doorbells += 1;
             // Fails only if the counter is full, which takes longer than any process lives.
             let _ = rustix::io::write(&self.to_gateway, &1u64.to_ne_bytes());
         }
@@ -160,16 +160,16 @@ impl NebdRing {
         self.end.look()
     }
 
-    /// Calls [`NebdEnd::sleep`]. Empties the bell first, now and then.
+    /// Calls [`NebdEnd::sleep`]. Empties the doorbell first, now and then.
     ///
     /// # Errors
     /// As there.
     pub fn sleep(&mut self) -> Result<bool, LinkError> {
         if self.sleeps == SLEEPS_UNTIL_EMPTIED {
             self.sleeps = 0;
-            // Emptied before nebd announces that it sleeps, so that a later ring causes an event. EAGAIN means that the bell was not
+            // Emptied before nebd announces that it sleeps, so that a later ring causes an event. EAGAIN means that the doorbell was not
             // rung.
-            let _ = rustix::net::recv(&self.bell, &mut [0; SLEEPS_UNTIL_EMPTIED], RecvFlags::DONTWAIT);
+            let _ = rustix::net::recv(&self.doorbell, &mut [0; SLEEPS_UNTIL_EMPTIED], RecvFlags::DONTWAIT);
         }
         self.sleeps += 1;
         self.end.sleep()
@@ -181,7 +181,7 @@ impl NebdRing {
     }
 }
 
-/// The gateway's end. The owner of the bell's descriptor waits for it.
+/// The gateway's end. The owner of the doorbell's descriptor waits for it.
 #[derive(Debug)]
 pub struct GatewayRing {
     end: GatewayEnd<MappedCells>,
@@ -189,7 +189,7 @@ pub struct GatewayRing {
 }
 
 impl GatewayRing {
-    /// Continues with a ring that nebd has made. Also returns the gateway's bell, which must be watched for edges and never read.
+    /// Continues with a ring that nebd has made. Also returns the gateway's doorbell, which must be watched for edges and never read.
     ///
     /// # Errors
     /// If it is not a valid ring, or its memory could vanish.
@@ -204,14 +204,14 @@ impl GatewayRing {
         Ok((Self { end, to_nebd: fds.to_nebd }, fds.to_gateway))
     }
 
-    /// Copies of the descriptors, for another gateway. `bell` is the one that [`adopt`](Self::adopt) returned.
+    /// Copies of the descriptors, for another gateway. `doorbell` is the one that [`adopt`](Self::adopt) returned.
     ///
     /// # Errors
     /// If there is no descriptor left.
-    pub fn fds(&self, bell: BorrowedFd<'_>) -> io::Result<RingFds> {
+    pub fn fds(&self, doorbell: BorrowedFd<'_>) -> io::Result<RingFds> {
         Ok(RingFds {
             memory: self.end.cells.0.fd().try_clone_to_owned()?,
-            to_gateway: bell.try_clone_to_owned()?,
+            to_gateway: doorbell.try_clone_to_owned()?,
             to_nebd: self.to_nebd.try_clone()?,
         })
     }
@@ -271,18 +271,18 @@ impl GatewayRing {
 }
 
 /// Refuses a descriptor that is not an eventfd, because watching it could have other effects.
-fn check_eventfd(bell: &OwnedFd) -> io::Result<()> {
-    let link = rustix::fs::readlink(format!("/proc/self/fd/{}", bell.as_raw_fd()), Vec::new())?;
+fn check_eventfd(doorbell: &OwnedFd) -> io::Result<()> {
+    let link = rustix::fs::readlink(format!("/proc/self/fd/{}", doorbell.as_raw_fd()), Vec::new())?;
     match link.as_bytes() == b"anon_inode:[eventfd]" {
         true => Ok(()),
         false => Err(io::Error::new(io::ErrorKind::InvalidInput, "not an eventfd")),
     }
 }
 
-/// Refuses a descriptor that could block when the bell is rung, or that leads to another host.
-fn check_socket(bell: &OwnedFd) -> io::Result<()> {
+/// Refuses a descriptor that could block when the doorbell is rung, or that leads to another host.
+fn check_socket(doorbell: &OwnedFd) -> io::Result<()> {
     use rustix::net::sockopt::{socket_domain, socket_type};
-    match (socket_domain(bell)?, socket_type(bell)?) {
+    match (socket_domain(doorbell)?, socket_type(doorbell)?) {
         (AddressFamily::UNIX, SocketType::STREAM) => Ok(()),
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "not a unix stream socket")),
     }

@@ -1,5 +1,5 @@
 //! Tests the ring in the memory of one process. Entries arrive unchanged, and impossible counters of a hostile side are refused. With
-//! loom, no interleaving of two threads loses a request or a bell.
+//! loom, no interleaving of two threads loses a request or a doorbell.
 
 use super::*;
 use crate::memory::SharedMemory;
@@ -190,20 +190,20 @@ fn what_is_no_ring_is_refused() {
     {
         let [to_gateway, to_nebd] = [to_gateway, to_nebd].map(|fd| fd.try_clone().expect("clones"));
         let (_, good) = NebdRing::create().expect("creates");
-        let no_bell = RingFds { to_gateway, to_nebd, ..good };
-        assert!(matches!(GatewayRing::adopt(no_bell, Position::default()), Err(RingError::Bell(_))));
+        let no_doorbell = RingFds { to_gateway, to_nebd, ..good };
+        assert!(matches!(GatewayRing::adopt(no_doorbell, Position::default()), Err(RingError::Doorbell(_))));
     }
 }
 
-/// nebd keeps copies of the descriptors that it sends. It could fill the bell and make it blocking.
+/// nebd keeps copies of the descriptors that it sends. It could fill the doorbell and make it blocking.
 #[test]
-fn a_bell_that_nebd_has_filled_and_set_to_block_does_not_hold_the_gateway() {
+fn a_doorbell_that_nebd_has_filled_and_set_to_block_does_not_hold_the_gateway() {
     let (mut nebd, fds) = NebdRing::create().expect("creates");
     let kept = [fds.to_gateway.try_clone().expect("clones"), fds.to_nebd.try_clone().expect("clones")];
-    let (mut gateway, _bell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
-    for bell in kept {
-        while rustix::io::write(&bell, &(u64::MAX - 1).to_ne_bytes()).is_ok() {}
-        rustix::fs::fcntl_setfl(&bell, rustix::fs::OFlags::empty()).expect("is set to block");
+    let (mut gateway, _doorbell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
+    for doorbell in kept {
+        while rustix::io::write(&doorbell, &(u64::MAX - 1).to_ne_bytes()).is_ok() {}
+        rustix::fs::fcntl_setfl(&doorbell, rustix::fs::OFlags::empty()).expect("is set to block");
     }
     let (rang, hears) = std::sync::mpsc::channel();
     nebd.push(&request(5, BlockOp::Write, 512), &pieces(1));
@@ -218,13 +218,13 @@ fn a_bell_that_nebd_has_filled_and_set_to_block_does_not_hold_the_gateway() {
 }
 
 #[test]
-fn each_ring_of_a_bell_is_an_event_of_its_own_however_rarely_it_is_emptied() {
+fn each_ring_of_a_doorbell_is_an_event_of_its_own_however_rarely_it_is_emptied() {
     use rustix::event::{Timespec, epoll};
     let (mut nebd, fds) = NebdRing::create().expect("creates");
-    let (mut gateway, _bell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
+    let (mut gateway, _doorbell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
     let watch = epoll::create(epoll::CreateFlags::CLOEXEC).expect("creates");
     let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
-    epoll::add(&watch, nebd.bell(), epoll::EventData::new_u64(0), edges).expect("adds");
+    epoll::add(&watch, nebd.doorbell(), epoll::EventData::new_u64(0), edges).expect("adds");
     let is_rung = || {
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let mut events = Vec::with_capacity(4);
@@ -237,29 +237,32 @@ fn each_ring_of_a_bell_is_an_event_of_its_own_however_rarely_it_is_emptied() {
         gateway.pop(&mut Vec::new()).expect("valid");
         gateway.push(&done(id)).expect("room");
         assert!(gateway.publish() && is_rung(), "{id}");
-        assert!(rustix::io::ioctl_fionread(nebd.bell()).expect("tells") <= 4, "it is emptied now and then");
+        assert!(
+            rustix::io::ioctl_fionread(nebd.doorbell()).expect("tells") <= 4,
+            "it is emptied now and then"
+        );
         assert_eq!(nebd.pop().expect("valid"), Some(done(id)));
     }
 }
 
 #[test]
-fn a_real_ring_carries_requests_and_bells() {
+fn a_real_ring_carries_requests_and_doorbells() {
     let (mut nebd, fds) = NebdRing::create().expect("creates");
-    let (mut gateway, bell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
+    let (mut gateway, doorbell) = GatewayRing::adopt(fds, Position::default()).expect("adopts");
     assert!(gateway.sleep().expect("valid"));
     nebd.push(&request(5, BlockOp::Write, 512), &pieces(1));
     nebd.publish();
-    assert_eq!(rustix::io::read(&bell, &mut [0; 8]), Ok(8), "was rung");
+    assert_eq!(rustix::io::read(&doorbell, &mut [0; 8]), Ok(8), "was rung");
     gateway.wake();
     let mut list = Vec::new();
     assert_eq!(gateway.pop(&mut list).expect("valid"), Some(request(5, BlockOp::Write, 512)));
     assert!(nebd.sleep().expect("valid"));
     gateway.push(&done(5)).expect("room");
     assert!(gateway.publish());
-    assert_eq!(rustix::io::read(nebd.bell(), &mut [0; 8]), Ok(1), "was rung");
+    assert_eq!(rustix::io::read(nebd.doorbell(), &mut [0; 8]), Ok(1), "was rung");
     assert_eq!(nebd.pop().expect("valid"), Some(done(5)));
-    assert_eq!(nebd.bells(), 1);
-    let again = gateway.fds(bell.as_fd()).expect("clones");
+    assert_eq!(nebd.doorbells(), 1);
+    let again = gateway.fds(doorbell.as_fd()).expect("clones");
     GatewayRing::adopt(again, gateway.position()).expect("another goes on");
 }
 
@@ -356,12 +359,12 @@ mod model {
 
     /// Wakes the side that waits for it, once for each ring.
     #[derive(Default)]
-    struct Bell {
+    struct Doorbell {
         rung: Mutex<bool>,
         changed: Condvar,
     }
 
-    impl Bell {
+    impl Doorbell {
         fn ring(&self) {
             *self.rung.lock().expect("unpoisoned") = true;
             self.changed.notify_one();
@@ -382,14 +385,14 @@ mod model {
         BlockRequest { id: RequestId::new(id), op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false }
     }
 
-    /// The second one is nebd's bell.
-    type Bells = LoomArc<(Bell, Bell)>;
+    /// The second one is nebd's doorbell.
+    type Doorbells = LoomArc<(Doorbell, Doorbell)>;
 
     /// A gateway that takes `until` requests and sleeps whenever it may. It calls `noted` for each request, and answers it at once if
     /// `answers` is set.
     fn serve(
         gateway: &mut GatewayEnd<LoomCells>,
-        bells: &Bells,
+        doorbells: &Doorbells,
         until: u64,
         answers: bool,
         noted: &mut Vec<u64>,
@@ -403,11 +406,11 @@ mod model {
                         gateway.push(&done(request.id.get())).expect("room");
                     }
                     if gateway.publish() {
-                        bells.1.ring();
+                        doorbells.1.ring();
                     }
                 }
                 None if gateway.sleep().expect("valid") => {
-                    bells.0.wait();
+                    doorbells.0.wait();
                     gateway.wake();
                 }
                 None => {}
@@ -415,25 +418,25 @@ mod model {
         }
     }
 
-    /// Makes nebd wait for an answer. It empties its bell before it announces that it sleeps.
-    fn await_answer(nebd: &mut NebdEnd<LoomCells>, bells: &Bells) {
-        bells.1.empty();
+    /// Makes nebd wait for an answer. It empties its doorbell before it announces that it sleeps.
+    fn await_answer(nebd: &mut NebdEnd<LoomCells>, doorbells: &Doorbells) {
+        doorbells.1.empty();
         if nebd.sleep().expect("valid") {
-            bells.1.wait();
+            doorbells.1.wait();
             nebd.wake();
         }
     }
 
-    /// nebd sends `count` requests through a single place, and both sides sleep whenever they may. A lost bell would be a deadlock, which
-    /// loom finds. A memory order that is too weak would show a stale id.
+    /// nebd sends `count` requests through a single place, and both sides sleep whenever they may. A lost doorbell would be a deadlock,
+    /// which loom finds. A memory order that is too weak would show a stale id.
     fn run(count: u64) {
         let cells = LoomCells::new();
         let mut nebd = NebdEnd::new(cells.clone(), TINY);
-        let bells = Bells::default();
+        let doorbells = Doorbells::default();
         let gateway = loom::thread::spawn({
-            let bells = Bells::clone(&bells);
+            let doorbells = Doorbells::clone(&doorbells);
             let mut gateway = GatewayEnd::new(cells, TINY, Position::default()).expect("ours");
-            move || serve(&mut gateway, &bells, count, true, &mut Vec::new())
+            move || serve(&mut gateway, &doorbells, count, true, &mut Vec::new())
         });
         let (mut asked, mut heard) = (0, 0);
         while heard < count {
@@ -441,7 +444,7 @@ mod model {
                 nebd.push(&flush(100 + asked), &[]);
                 asked += 1;
                 if nebd.publish() {
-                    bells.0.ring();
+                    doorbells.0.ring();
                 }
             }
             match nebd.pop().expect("valid") {
@@ -449,7 +452,7 @@ mod model {
                     assert_eq!(answer.id.get(), 100 + heard);
                     heard += 1;
                 }
-                None => await_answer(&mut nebd, &bells),
+                None => await_answer(&mut nebd, &doorbells),
             }
         }
         gateway.join().expect("ends");
@@ -468,24 +471,24 @@ mod model {
     /// Hands a ring over like two gateway processes do (`gateway/src/link/ring.rs`). The old process withdraws the requests that it has
     /// taken, publishes that and passes its position on. The next process continues from there and looks before it sleeps. One thread
     /// plays both, because the first finishes before it passes the link on. Returns the requests that each has taken.
-    fn freeze_and_go_on(cells: LoomCells, bells: &Bells, count: u64, stop: Stop) -> Vec<u64> {
+    fn freeze_and_go_on(cells: LoomCells, doorbells: &Doorbells, count: u64, stop: Stop) -> Vec<u64> {
         let mut taken = Vec::new();
         let mut old = GatewayEnd::new(cells.clone(), TINY, Position::default()).expect("ours");
-        serve(&mut old, bells, stop.answered, true, &mut taken);
-        serve(&mut old, bells, stop.answered + stop.held, false, &mut taken);
+        serve(&mut old, doorbells, stop.answered, true, &mut taken);
+        serve(&mut old, doorbells, stop.answered + stop.held, false, &mut taken);
         if stop.asleep {
-            // The order to freeze comes instead of a bell. The old process answers no bell any more.
+            // The order to freeze comes instead of a doorbell. The old process answers no doorbell any more.
             let _ = old.sleep().expect("valid");
         }
         for id in &taken[stop.answered as usize..] {
             old.push(&RingAnswer { completion: Completion::Withdrawn, ..done(*id) }).expect("room");
         }
         if old.publish() {
-            bells.1.ring();
+            doorbells.1.ring();
         }
         let mut new = GatewayEnd::new(cells, TINY, old.position()).expect("ours");
         new.wake();
-        serve(&mut new, bells, count + stop.held, true, &mut taken);
+        serve(&mut new, doorbells, count + stop.held, true, &mut taken);
         taken
     }
 
@@ -494,10 +497,10 @@ mod model {
     fn run_over(count: u64, stop: Stop) {
         let cells = LoomCells::new();
         let mut nebd = NebdEnd::new(cells.clone(), TINY);
-        let bells = Bells::default();
+        let doorbells = Doorbells::default();
         let gateways = loom::thread::spawn({
-            let bells = Bells::clone(&bells);
-            move || freeze_and_go_on(cells, &bells, count, stop)
+            let doorbells = Doorbells::clone(&doorbells);
+            move || freeze_and_go_on(cells, &doorbells, count, stop)
         });
         let mut to_ask: Vec<u64> = (100..100 + count).rev().collect();
         let (mut asked, mut answered, mut withdrawn) = (Vec::new(), Vec::new(), Vec::new());
@@ -508,7 +511,7 @@ mod model {
                 nebd.push(&flush(id), &[]);
                 asked.push(id);
                 if nebd.publish() {
-                    bells.0.ring();
+                    doorbells.0.ring();
                 }
             }
             match nebd.pop().expect("valid") {
@@ -517,7 +520,7 @@ mod model {
                     to_ask.push(id.get());
                 }
                 Some(answer) => answered.push(answer.id.get()),
-                None => await_answer(&mut nebd, &bells),
+                None => await_answer(&mut nebd, &doorbells),
             }
         }
         let taken = gateways.join().expect("ends");
@@ -529,7 +532,7 @@ mod model {
     }
 
     #[test]
-    fn no_interleaving_loses_a_request_or_a_bell() {
+    fn no_interleaving_loses_a_request_or_a_doorbell() {
         let mut model = loom::model::Builder::new();
         model.preemption_bound = Some(3);
         model.check(|| run(3));

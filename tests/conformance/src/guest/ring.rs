@@ -43,9 +43,9 @@ impl Desc {
 
 /// An eventfd that guest and device share.
 #[derive(Debug)]
-pub struct Bell(OwnedFd);
+pub struct Doorbell(OwnedFd);
 
-impl Bell {
+impl Doorbell {
     /// A new one.
     ///
     /// # Errors
@@ -118,11 +118,11 @@ pub struct Ring {
     pub seen: u16,
     next_descriptor: u16,
     /// Notifies the device.
-    pub kick: Bell,
+    pub kick: Doorbell,
     /// Notifies the guest.
-    pub call: Bell,
+    pub call: Doorbell,
     /// Notifies the front-end that the queue is broken.
-    pub error: Bell,
+    pub error: Doorbell,
 }
 
 impl Ring {
@@ -141,9 +141,9 @@ impl Ring {
             offered: 0,
             seen: 0,
             next_descriptor: 0,
-            kick: Bell::new()?,
-            call: Bell::new()?,
-            error: Bell::new()?,
+            kick: Doorbell::new()?,
+            call: Doorbell::new()?,
+            error: Doorbell::new()?,
         })
     }
 

@@ -190,7 +190,7 @@ impl Stage {
         wait_until("a broken queue to be counted", LIMIT, || {
             Ok((self.export.metric("spline_nebd_broken_queues")? > counted).then_some(()))
         })?;
-        guest.mend(0)
+        guest.repair(0)
     }
 
     /// Like [`Stage::breaks`], but the device may also answer the request with an error. `wrong` returns the address of the status byte.
@@ -205,7 +205,7 @@ impl Stage {
         let mut guest = self.guest_as(setup)?;
         let status = wrong(&mut guest)?;
         guest.broken_or_refused(0, status)?;
-        guest.mend(0)
+        guest.repair(0)
     }
 
     fn nebd_id(&self) -> anyhow::Result<u32> {

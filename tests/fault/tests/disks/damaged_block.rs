@@ -17,12 +17,12 @@ fn read(client: &mut Connection, number: u64) -> u64 {
 }
 
 /// Sum of a counter over all chunkservers.
-fn mended(cluster: &Cluster) -> f64 {
+fn repaired(cluster: &Cluster) -> f64 {
     cluster.metric_of_all("spline_chunkserver_blocks_mended_total")
 }
 
 #[test]
-fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_mended() {
+fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
     let cluster = Cluster::start().expect("cluster");
     cluster.create_volume("disk", "1G").expect("volume");
     let export = cluster.export("disk", false).expect("export");
@@ -45,7 +45,7 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_mended() {
     for number in 0..BLOCKS {
         assert_eq!(read(&mut client, number), 1);
     }
-    assert_eq!(mended(&cluster), 2.0);
+    assert_eq!(repaired(&cluster), 2.0);
     let is_sound = |(server, number): (usize, u64)| {
         find(&cluster, server, &block::fill(number, 1)).expect("looks").is_some()
     };
@@ -53,7 +53,7 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_mended() {
     assert_eq!(
         copies.filter(|copy| is_sound(*copy)).count(),
         5,
-        "three were left, and the leader has mended its two"
+        "three were left, and the leader has repaired its two"
     );
     // A client's write to a part of a damaged block is kept too.
     let data = block::fill(3, 2);

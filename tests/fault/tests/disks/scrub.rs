@@ -1,4 +1,4 @@
-//! A check of all disks: it finds and mends damage that nobody has read, and finds a replica that has lost writes. What it can not
+//! A check of all disks: it finds and repairs damage that nobody has read, and finds a replica that has lost writes. What it can not
 //! put right is a warning of the cluster.
 
 use anyhow::{Context, ensure};
@@ -142,7 +142,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     ensure!(sum(&told, "checked_bytes") == 0, "the other volume has no data: {told}");
     let told = cluster.spline(&["cluster", "scrub", "disk", "--rate", "100M"])?;
     ensure!((sum(&told, "damaged_blocks"), sum(&told, "mended_blocks")) == (3, 3), "{told}");
-    warns_of(&cluster, metrics, &[]).context("all was mended")?;
+    warns_of(&cluster, metrics, &[]).context("all was repaired")?;
     for number in [3, 20, 21] {
         is_everywhere(&cluster, number, 1)?;
     }
@@ -213,7 +213,7 @@ fn checksums_that_were_lost_with_their_log_are_repaired() -> anyhow::Result<()> 
 }
 
 #[test]
-fn damage_that_can_not_be_mended_is_a_warning_until_a_check_is_clean() {
+fn damage_that_can_not_be_repaired_is_a_warning_until_a_check_is_clean() {
     warns_of_lasting_damage().expect("warns");
 }
 

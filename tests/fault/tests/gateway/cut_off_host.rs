@@ -150,7 +150,7 @@ fn another_host_opens() -> anyhow::Result<()> {
     write(&mut connection)?;
     of_nothing.send(Kind::Read, NEW)?;
     // The first host knows no chunks of these volumes, so it can only learn from the metadata server.
-    cluster.wire().mend();
+    cluster.wire().repair();
     seen.push(("a read of an empty volume that was forced", forced_nothing.answer(Kind::Read, NEW)?.0));
     seen.push(("a read of a volume that was empty", of_nothing.answer(Kind::Read, NEW)?.0));
     ensure!(

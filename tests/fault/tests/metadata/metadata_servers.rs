@@ -245,7 +245,7 @@ fn follower_lost() -> anyhow::Result<()> {
     })
 }
 
-/// A follower hears nobody and stands for election. Its requests arrive when the network is mended.
+/// A follower hears nobody and stands for election. Its requests arrive when the network is repaired.
 #[test]
 fn election_in_vain() -> anyhow::Result<()> {
     with_servers(3, |lab| {
@@ -254,7 +254,7 @@ fn election_in_vain() -> anyhow::Result<()> {
             lab.work_for(ELECTIONS)?;
             lab.clients.go_on()?;
             ensure!(!lab.serves(follower)?, "a follower serves on its own");
-            lab.cluster.mend();
+            lab.cluster.repair();
             Ok(())
         })
     })
@@ -271,7 +271,7 @@ fn leader_cut_off() -> anyhow::Result<()> {
         lab.wait_for_successor(old)?;
         ensure!(!lab.serves(old)?, "two servers answer as leaders");
         lab.all_works()?;
-        lab.cluster.mend();
+        lab.cluster.repair();
         let change = lab.runtime.block_on(change)?;
         ensure!(change.is_err(), "a server without a majority has made a change: {change:?}");
         lab.cluster.wait_for_metadata_group()?;
@@ -299,7 +299,7 @@ fn leader_frozen() -> anyhow::Result<()> {
             let answer = lab.runtime.block_on(question)?;
             ensure!(answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable), "{answer:?}");
         }
-        lab.cluster.mend();
+        lab.cluster.repair();
         Ok(())
     })
 }

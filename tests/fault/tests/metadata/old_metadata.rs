@@ -221,7 +221,7 @@ fn chunkservers_bring_everything_back_also_what_a_cut_off_gateway_writes() -> an
     wait_for_warning(&cluster, "recovering", false)?;
     mark(&open, &[65, 66])?;
     cluster.gateway.kill9()?;
-    cluster.wire().mend();
+    cluster.wire().repair();
     cluster.gateway.start()?;
     has_marks(&open, &[64, 65, 66])?;
     ensure!(cluster.spline(&["volume", "info", "shelved"])?["size_bytes"] == 3u64 << 30);

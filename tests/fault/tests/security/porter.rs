@@ -24,7 +24,7 @@ fn child_of(process: u32) -> anyhow::Result<u32> {
     })
 }
 
-/// The first porter of an export, and its deputy.
+/// The first porter of an export, and its standby.
 fn porters(export: &Export) -> anyhow::Result<[u32; 2]> {
     let porter = child_of(export.nebd.id().context("runs")?)?;
     Ok([porter, child_of(porter)?])
@@ -48,19 +48,19 @@ fn a_client_keeps_its_disk_when_porters_die_and_none_outlives_a_killed_nebd() ->
     let mut export = rig.serve("disk", SIZE)?;
     let mut client = Connection::open(&export.socket, "", RECOVERY_LIMIT)?;
     client.succeed(Kind::Write, 0, 4096, &BLOCK)?;
-    let [mut porter, deputy] = porters(&export)?;
-    kill(deputy)?;
+    let [mut porter, standby] = porters(&export)?;
+    kill(standby)?;
     for _ in 0..2 {
-        let deputy = child_of(porter)?;
-        kill(std::mem::replace(&mut porter, deputy))?;
+        let standby = child_of(porter)?;
+        kill(std::mem::replace(&mut porter, standby))?;
         rig.gateway_mut().restart()?;
         ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == BLOCK);
     }
-    ensure!(export.nebd.log()?.contains("its deputy continues"));
+    ensure!(export.nebd.log()?.contains("its standby continues"));
     ensure!(status(porter).contains("Seccomp:\t2"), "{}", status(porter));
-    let deputy = child_of(porter)?;
+    let standby = child_of(porter)?;
     export.nebd.kill9()?;
-    ends(porter).and_then(|()| ends(deputy))
+    ends(porter).and_then(|()| ends(standby))
 }
 
 #[test]
@@ -81,9 +81,9 @@ fn a_stop_of_all_its_processes_leaves_nothing() -> anyhow::Result<()> {
 fn a_nebd_without_any_porter_serves_until_it_needs_one_and_then_makes_way() -> anyhow::Result<()> {
     let mut rig = Rig::file_unlent()?;
     let mut export = rig.serve("disk", SIZE)?;
-    let [porter, deputy] = porters(&export)?;
+    let [porter, standby] = porters(&export)?;
     send(porter, Signal::STOP)?;
-    kill(deputy).and_then(|()| kill(porter))?;
+    kill(standby).and_then(|()| kill(porter))?;
     Connection::open(&export.socket, "", RECOVERY_LIMIT)?.succeed(Kind::Write, 0, 4096, &BLOCK)?;
     rig.gateway_mut().restart()?;
     ensure!(export.nebd.wait_for_end(RECOVERY_LIMIT)?.code() == Some(1));

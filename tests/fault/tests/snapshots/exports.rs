@@ -121,7 +121,7 @@ fn an_export_that_has_lost_its_snapshot_fails() -> anyhow::Result<()> {
         Ok(Some(client.call(Kind::Read, 0, 1, &[])?).filter(|answer| *answer != (0, vec![1])))
     })?;
     ensure!(answer.0 == errno::EIO, "{answer:?}");
-    cluster.wire().mend();
+    cluster.wire().repair();
     let mut rig = Rig::Cluster(Box::new(cluster));
     rig.upgrade(None)?;
     ensure!(read(&mut client).is_err(), "it has switched to the new snapshot");

@@ -1,4 +1,4 @@
-//! A replica that is rebuilt or mended has all snapshots and clones again, in the same space as before.
+//! A replica that is rebuilt or repaired has all snapshots and clones again, in the same space as before.
 
 use crate::stage::{close, connect, content, write};
 use anyhow::{Context, ensure};
@@ -97,17 +97,17 @@ fn a_rebuilt_replica_has_all_snapshots_and_shares_their_data() -> anyhow::Result
 }
 
 #[test]
-fn a_block_of_a_snapshot_and_a_lost_slab_are_mended() -> anyhow::Result<()> {
+fn a_block_of_a_snapshot_and_a_lost_slab_are_repaired() -> anyhow::Result<()> {
     let (mut cluster, contents) = family()?;
     let old = block::fill(0, 1);
     damage(&cluster, VICTIM, 0)?;
     ensure!(find(&cluster, VICTIM, &old)?.is_none());
     scrub(&cluster)?;
-    let (slab, _) = find(&cluster, VICTIM, &old)?.context("the block is not mended")?;
+    let (slab, _) = find(&cluster, VICTIM, &old)?.context("the block is not repaired")?;
     cluster.chunkservers[VICTIM].terminate(RECOVERY_LIMIT)?;
     fs::remove_file(slab)?;
     cluster.chunkservers[VICTIM].start()?;
     wait_until("the snapshot to be filled unasked", RECOVERY_LIMIT, || find(&cluster, VICTIM, &old))?;
-    ensure!(cluster.metric(VICTIM, "spline_chunkserver_lost_chunks")? > 0.0, "it was replaced, not mended");
+    ensure!(cluster.metric(VICTIM, "spline_chunkserver_lost_chunks")? > 0.0, "it was replaced, not repaired");
     is_whole(cluster, contents)
 }

@@ -238,7 +238,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Until [`Cluster::mend`], nobody reaches this metadata server, and it does not reach the other ones.
+    /// Until [`Cluster::repair`], nobody reaches this metadata server, and it does not reach the other ones.
     ///
     /// # Errors
     /// If the cluster's shape is not `partitioned`, or the server does not run.
@@ -250,7 +250,7 @@ impl Cluster {
     }
 
     /// Ends [`Cluster::cut_off`]. What was sent meanwhile arrives now.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         self.seats.partition.iter().for_each(|partition| partition.set(None));
     }
 }

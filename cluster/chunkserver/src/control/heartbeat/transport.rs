@@ -211,7 +211,7 @@ fn scrub_of(progress: &Progress) -> pb::ScrubReport {
         checked_bytes: progress.checked,
         total_bytes: progress.total,
         damaged_blocks: progress.damaged,
-        mended_blocks: progress.mended,
+        mended_blocks: progress.repaired,
         differing_chunks: progress.differing,
         uncompared_chunks: progress.uncompared,
         unread_bytes: progress.unread,

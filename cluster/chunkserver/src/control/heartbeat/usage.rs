@@ -1,7 +1,7 @@
 //! Shortens the usage in reports to what has changed since the report before.
 //!
 //! Called by [`super::Heartbeat`]. Pure. Each state of a copyset's usage has a version. A metadata server that lacks the version on which
-//! a change builds asks for the whole, so a lost or late report and a new metadata leader are all mended in the same way.
+//! a change builds asks for the whole, so a lost or late report and a new metadata leader are all repaired in the same way.
 
 use super::messages::CopysetReport;
 use spline_types::{CopysetId, VolumeId};

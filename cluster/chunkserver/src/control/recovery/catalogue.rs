@@ -1,7 +1,7 @@
 //! The file `catalogue`: version (u32), history and revision (u64), their CRC-32C (u32), all little-endian, then the bytes that the metadata
 //! server has sent, which have a checksum of their own.
 //!
-//! Used by [`super::Witness`]. Blocks.
+//! Used by [`super::RecoveryReporter`]. Blocks.
 
 use crate::control::heartbeat::address_book::Revision;
 use crate::state_machine::checkpoint::replace_file;

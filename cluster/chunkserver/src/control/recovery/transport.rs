@@ -1,4 +1,4 @@
-//! The call of the [`Witness`](super::Witness). Generated types stop here. Must not know: what questions and answers mean.
+//! The call of the [`RecoveryReporter`](super::RecoveryReporter). Generated types stop here. Must not know: what questions and answers mean.
 
 use super::catalogue::Catalogue;
 use super::{Holdings, Inventory, Question, Stored};

@@ -1,6 +1,6 @@
 //! Answers a read, a status request, or a question for the cover from this replica's chunks.
 //!
-//! Called by the copyset. Must not know: leases, fences, mending.
+//! Called by the copyset. Must not know: leases, fences, repairing.
 
 use super::Outcome;
 use crate::store::chunk_store::Viewed;

@@ -12,7 +12,7 @@ use std::ops::Range;
 pub(super) struct Seen {
     chunk: Option<ChunkId>,
     blocks: HashMap<Slot, u16>,
-    /// Parts with damage. Mending may have helped only one map.
+    /// Parts with damage. Repairing may have helped only one map.
     doubted: Parts,
 }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The sum of the findings of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Unsound {
-    /// Damaged blocks that no peer could mend.
+    /// Damaged blocks that no peer could repair.
     pub blocks: u64,
     /// Chunks that have other data on another replica.
     pub chunks: u64,
@@ -30,8 +30,8 @@ impl Findings {
     /// Notes the result of a chunk's check. What could not be read or compared ends no finding.
     pub(super) fn note(&mut self, copyset: CopysetId, chunk: MapId, found: &Progress) {
         let key = (copyset, chunk);
-        if found.damaged > found.mended {
-            self.damaged.insert(key, found.damaged - found.mended);
+        if found.damaged > found.repaired {
+            self.damaged.insert(key, found.damaged - found.repaired);
         } else if found.unread == 0 {
             self.damaged.remove(&key);
         }
@@ -70,7 +70,11 @@ mod tests {
         let (mut findings, copyset, clean) = (Findings::default(), CopysetId::new(1), Progress::default());
         let chunk = |index| MapId::from(ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) });
         for index in [0, 1, 1] {
-            findings.note(copyset, chunk(index), &Progress { damaged: 3, mended: 1, differing: 2, ..clean });
+            findings.note(
+                copyset,
+                chunk(index),
+                &Progress { damaged: 3, repaired: 1, differing: 2, ..clean },
+            );
         }
         findings.note(copyset, chunk(0), &Progress { unread: 4096, uncompared: 1, ..clean });
         findings.end_check(false, |_, _| true);

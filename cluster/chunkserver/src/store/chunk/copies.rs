@@ -1,6 +1,6 @@
 //! Shares a chunk's slots with a copy of it, or with another of its maps.
 //!
-//! Called for replica transfers and by mending. Must not know: the network, throttling.
+//! Called for replica transfers and by repairing. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
 use crate::store::history::History;

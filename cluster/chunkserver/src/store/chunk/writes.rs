@@ -175,7 +175,7 @@ impl Chunk {
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn mend(&self, block: u32, bytes: &Bytes, proof: Proof) -> Result<bool, StoreError> {
+    pub async fn repair(&self, block: u32, bytes: &Bytes, proof: Proof) -> Result<bool, StoreError> {
         let put = || {
             let state = self.exclusive();
             let Place::At(slot) = state.map.place(part_of(block)) else { return Ok(None) };
@@ -361,7 +361,7 @@ impl Chunk {
         Ok(all)
     }
 
-    /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still be mended.
+    /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still be repaired.
     fn copy(&self, from: Place, to: Slot, blocks: Vec<(u32, Stored)>) {
         if let Place::At(from) = from {
             self.io.slabs.copied.inc_by((blocks.len() * BLOCK) as u64);

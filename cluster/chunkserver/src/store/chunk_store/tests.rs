@@ -69,8 +69,8 @@ impl Bench {
         wait(self.store.disk().io.flush()).expect("flushes");
     }
 
-    fn mend(&self, chunk: &Chunk, block: u32, bytes: &[u8]) -> bool {
-        wait(chunk.mend(block, &Bytes::copy_from_slice(bytes), Proof::Checksum)).expect("the disk works")
+    fn repair(&self, chunk: &Chunk, block: u32, bytes: &[u8]) -> bool {
+        wait(chunk.repair(block, &Bytes::copy_from_slice(bytes), Proof::Checksum)).expect("the disk works")
     }
 
     /// Changes a byte of a block on disk.
@@ -231,13 +231,13 @@ fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     apply(&bench.store, &Op::Write(0, 4096, 9), Merge::Verified);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
     assert!(
-        bench.mend(&bench.store.get(id()).expect("exists"), 1, &[5; 4096]),
+        bench.repair(&bench.store.get(id()).expect("exists"), 1, &[5; 4096]),
         "its checksum is still known"
     );
     assert_eq!(bench.read(4096, 4096).expect("is sound"), vec![5; 4096]);
     let read = wait(kept.read(range(0, 16_384)));
     assert!(matches!(read, Err(StoreError::Corrupt { block: 1, .. })));
-    assert!(bench.mend(&kept, 1, &[5; 4096]));
+    assert!(bench.repair(&kept, 1, &[5; 4096]));
     assert_eq!(wait(kept.read(range(0, 16_384))).expect("is sound").concat(), vec![5; 16_384]);
 }
 
@@ -306,7 +306,7 @@ fn a_block_loses_its_mark_only_when_the_disk_has_its_new_bytes() {
 }
 
 #[test]
-fn a_block_that_is_written_while_a_peer_is_asked_is_not_mended() {
+fn a_block_that_is_written_while_a_peer_is_asked_is_not_repaired() {
     let [old, new] = [1, 2].map(|byte| {
         let data = [byte; 4092];
         [&data[..], &crate::store::checksum::crc32c(&data).to_le_bytes()].concat()
@@ -319,30 +319,30 @@ fn a_block_that_is_written_while_a_peer_is_asked_is_not_mended() {
     chunk.watch(0);
     write(&bench.store, id(), 0, &new, Merge::Verified);
 
-    assert!(!bench.mend(&chunk, 0, &old), "although it matches the checksum");
+    assert!(!bench.repair(&chunk, 0, &old), "although it matches the checksum");
     assert_eq!(bench.read(0, 4096).expect("is sound"), new);
 }
 
 #[test]
-fn a_damaged_block_is_mended_by_the_right_bytes_only() {
+fn a_damaged_block_is_repaired_by_the_right_bytes_only() {
     let bench = Bench::new();
     apply(&bench.store, &Op::Write(0, 16_384, 7), Merge::Verified);
     bench.write_raw(1, 77, &[8]);
     let read = || bench.read(0, 16_384);
     assert!(matches!(read(), Err(StoreError::Corrupt { block: 1, .. })));
     for wrong in [vec![8; 4096], vec![7; 4095], vec![0; 4096], Vec::new()] {
-        assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 1, &wrong));
+        assert!(!bench.repair(&bench.store.get(id()).expect("exists"), 1, &wrong));
     }
-    assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 9, &[0; 4096]));
+    assert!(!bench.repair(&bench.store.get(id()).expect("exists"), 9, &[0; 4096]));
     let chunk = bench.store.get(id()).expect("exists");
-    assert!(!wait(chunk.mend(1, &vec![8; 4096].into(), Proof::Bytes)).expect("the disk works"));
-    assert!(bench.mend(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
+    assert!(!wait(chunk.repair(1, &vec![8; 4096].into(), Proof::Bytes)).expect("the disk works"));
+    assert!(bench.repair(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
     assert_eq!(read().expect("is sound"), vec![7; 16_384]);
 
     // If a part of a damaged block was written, its checksum is no longer known.
     bench.write_raw(1, 77, &[8]);
     apply(&bench.store, &Op::Write(4096, 512, 9), Merge::Verified);
-    assert!(!bench.mend(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
+    assert!(!bench.repair(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
 }
 
 #[test]
@@ -397,7 +397,7 @@ fn a_slot_stays_taken_until_the_checkpoint_without_it_is_durable() {
 
 /// While a peer is asked for a block, the chunk may be removed and made again.
 #[test]
-fn mending_a_removed_chunk_leaves_the_next_one() {
+fn repairing_a_removed_chunk_leaves_the_next_one() {
     let bench = Bench::new();
     let write = |byte| write(&bench.store, id(), 0, &[byte; 4096], Merge::Verified);
     write(1);

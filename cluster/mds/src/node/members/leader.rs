@@ -1,6 +1,6 @@
 //! What the leader does for the group: it admits and removes servers, changes settings, and hands over when it can not go on.
 
-use super::{CARD_LIFE, Card, Members};
+use super::{CARD_LIFE, Members, PeerInfo};
 use crate::config::may_be_stored;
 use crate::ops::context::Context;
 use crate::state::MetaState;
@@ -8,7 +8,7 @@ use crate::state::command::Command;
 use crate::state::members::Settings;
 use crate::state::members::{MemberCommand, MemberId};
 use crate::state::refusal::Refusal;
-use crate::storage::voters::{Seats, Step, node_of};
+use crate::storage::voters::{Step, Voters, node_of};
 use rand::seq::IteratorRandom;
 use spline_raft::Role;
 use spline_types::Level;
@@ -26,7 +26,7 @@ const LEADS_AT_LEAST: Duration = Duration::from_secs(10);
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
 async fn log(context: &Context, command: MemberCommand) -> Result<(), Refusal> {
-    context.ledger.propose(Command::Members(command)).await.map(drop)
+    context.meta_log.propose(Command::Members(command)).await.map(drop)
 }
 
 /// Refuses an address with which other hosts would reach themselves.
@@ -43,7 +43,7 @@ fn check_address(whose: &str, address: SocketAddr, other: SocketAddr) -> Result<
 
 /// Refuses while older builds take part. They learn no addresses, so they would lose the leader.
 fn check_clients(context: &Context) -> Result<(), Refusal> {
-    context.ledger.peek(|state| {
+    context.meta_log.peek(|state| {
 let topology = context.topology();
 let reports = state.chunkservers().filter(|server| !server.gone).filter_map(|server| topology.server(server.id)?.report.as_ref());
 let chunkservers = reports.filter(|report| report.newest_level < Level::MANAGED).count();
@@ -62,10 +62,10 @@ impl Members {
     ///
     /// # Errors
     /// `Precondition` for the cluster's level, an older build, an address that others can not use, or too many servers.
-    pub async fn join(&self, context: &Context, card: Card) -> Result<MemberId, Refusal> {
-        context.ledger.peek(|state| state.require_managed("a second metadata server"))?;
+    pub async fn join(&self, context: &Context, card: PeerInfo) -> Result<MemberId, Refusal> {
+        context.meta_log.peek(|state| state.require_managed("a second metadata server"))?;
         card.newest_level
-            .is_enough_for(context.ledger.peek(MetaState::format_level))
+            .is_enough_for(context.meta_log.peek(MetaState::format_level))
             .map_err(Refusal::precondition)?;
         check_address("new", card.address, self.address)?;
         check_address("leading", self.address, card.address)?;
@@ -79,9 +79,11 @@ impl Members {
         let _one = self.changing.lock().await;
         if self.roster().is_empty() {
             check_clients(context)?;
-            let config =
-                context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
-            let (mut settings, level) = (config.settings(), context.ledger.peek(MetaState::level));
+            let config = context
+                .meta_log
+                .peek(|state| self.terms.config.in_effect(state))
+                .map_err(Refusal::internal)?;
+            let (mut settings, level) = (config.settings(), context.meta_log.peek(MetaState::level));
             settings.retain(|key, _| may_be_stored(key, level));
             log(context, MemberCommand::Set(settings)).await?;
             log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
@@ -111,7 +113,7 @@ impl Members {
                     "no such metadata server, see spline mds status: id={id}"
                 )));
             }
-            _ => Seats::of(&self.group).may_leave(&roster, id)?,
+            _ => Voters::of(&self.group).may_leave(&roster, id)?,
         }
         tracing::info!(%id, "metadata server is removed, as an operator has asked");
         log(context, MemberCommand::Leave(id)).await
@@ -122,21 +124,21 @@ impl Members {
     /// # Errors
     /// `Invalid` for a wrong key or value; `Precondition` for the cluster's level, or more replicas than zones.
     pub async fn set(&self, context: &Context, changes: Settings) -> Result<Settings, Refusal> {
-        context.ledger.peek(|state| state.require_managed("changing a setting"))?;
+        context.meta_log.peek(|state| state.require_managed("changing a setting"))?;
         context.may_decide().await?;
         let _one = self.changing.lock().await;
         let before =
-            context.ledger.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
+            context.meta_log.peek(|state| self.terms.config.in_effect(state)).map_err(Refusal::internal)?;
         let config = before.with(&changes).map_err(Refusal::invalid)?;
         config.check().map_err(Refusal::invalid)?;
-        let level = context.ledger.peek(MetaState::level);
+        let level = context.meta_log.peek(MetaState::level);
         if let Some(key) = changes.keys().find(|key| !may_be_stored(key, level)) {
             return Err(Refusal::precondition(format!(
                 "this setting needs a newer level of the cluster: when all servers and gateways run this build, run `spline cluster \
                  upgrade`, then try again: key={key} level={level}"
             )));
         }
-        context.ledger.peek(|state| config.may_follow(&before, state)).map_err(Refusal::precondition)?;
+        context.meta_log.peek(|state| config.may_follow(&before, state)).map_err(Refusal::precondition)?;
         tracing::info!(?changes, "settings change, as an operator has asked");
         log(context, MemberCommand::Set(changes)).await?;
         Ok(config.settings())
@@ -155,7 +157,7 @@ impl Members {
         };
         let old: Vec<String> =
             self.book().into_keys().filter(|id| !knows(id)).map(|id| id.to_string()).collect();
-        if old.is_empty() || self.terms.ledger.peek(MetaState::level) >= level {
+        if old.is_empty() || self.terms.meta_log.peek(MetaState::level) >= level {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
@@ -193,7 +195,7 @@ impl Members {
             log(context, MemberCommand::Move(id, address)).await?;
             tracing::info!(%id, %address, "metadata server has moved");
         }
-        let Some(step) = Seats::of(&self.group).step(&roster) else { return Ok(()) };
+        let Some(step) = Voters::of(&self.group).step(&roster) else { return Ok(()) };
         let nodes = |ids: &[MemberId]| ids.iter().copied().map(node_of).collect::<Vec<_>>();
         match &step {
             Step::Teach(id) => {
@@ -218,8 +220,8 @@ impl Members {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
-            self.terms.metrics.members(leads.then(|| Seats::of(&self.group).counts()));
-            if let Ok(config) = self.terms.ledger.peek(|state| self.terms.config.with(state.settings())) {
+            self.terms.metrics.members(leads.then(|| Voters::of(&self.group).counts()));
+            if let Ok(config) = self.terms.meta_log.peek(|state| self.terms.config.with(state.settings())) {
                 self.host.set_thresholds(config.thresholds());
             }
 
@@ -248,7 +250,7 @@ impl Members {
 
     /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether there was such a gateway.
     async fn hand_over_for_gateway(&self) -> bool {
-        let is_reached = |card: &Card, came: &Instant| {
+        let is_reached = |card: &PeerInfo, came: &Instant| {
             card.unreached_leader == Some(self.me()) && came.elapsed() < CARD_LIFE
         };
         // At random, so that gateways that miss different servers come to one that all reach.
@@ -267,7 +269,7 @@ impl Members {
 
     /// Lets one of these servers lead. Returns whether one could.
     pub async fn hand_over_to(&self, wanted: &[MemberId]) -> bool {
-        let mut seats = Seats::of(&self.group);
+        let mut seats = Voters::of(&self.group);
         seats.all.retain(|id, _| wanted.contains(id));
         let Some(heir) = seats.heir(&self.roster()) else { return false };
         self.group.transfer_leadership(node_of(heir)).await.is_ok()
@@ -276,7 +278,7 @@ impl Members {
     /// Lets another server lead, if this one does and another one can.
     pub async fn hand_over(&self) {
         if self.group.status().role == Role::Leader
-            && let Some(heir) = Seats::of(&self.group).heir(&self.roster())
+            && let Some(heir) = Voters::of(&self.group).heir(&self.roster())
         {
             match self.group.transfer_leadership(node_of(heir)).await {
                 Ok(()) => tracing::info!(leader = %heir, "leadership is handed over"),

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 /// What a metadata server says of itself, and of the receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Card {
+pub struct PeerInfo {
     /// Its id; 0 before it has joined.
     pub id: MemberId,
     /// The uuid of its directory.
@@ -61,7 +61,7 @@ pub enum Dismissal {
     OldCopy,
 }
 
-impl Card {
+impl PeerInfo {
     /// The card of a process that is no member.
     pub fn of_outsider(store: String, address: SocketAddr) -> Self {
         Self {
@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn only_a_newer_history_or_a_card_for_this_directory_ends_it() {
-        let card = |history, to| Card {
+        let card = |history, to| PeerInfo {
             revision: Revision { history, index: 50 },
             to,
-            ..Card::of_outsider("me".into(), ([127, 0, 0, 1], 1).into())
+            ..PeerInfo::of_outsider("me".into(), ([127, 0, 0, 1], 1).into())
         };
         let own = card(5, Receiver::default());
         let deposed = card(5, Receiver { store: "me".into(), is_removed: false, has_index: 55 });

@@ -2,7 +2,7 @@
 
 use super::Members;
 use crate::state::members::MemberId;
-use crate::storage::voters::Seats;
+use crate::storage::voters::Voters;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ impl Members {
 
     /// The group, as this server sees it.
     pub fn overview(&self, leads: bool) -> Overview {
-        let seats = Seats::of(&self.group);
+        let seats = Voters::of(&self.group);
         let server = |(id, address): (MemberId, SocketAddr)| {
             let seat = seats.all.get(&id);
             let role = match seat {

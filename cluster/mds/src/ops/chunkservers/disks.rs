@@ -98,7 +98,7 @@ impl Cluster {
                 obstacles: self.plans.memory().obstacles.clone(),
             })
         };
-        self.context.ledger.read(look).await?
+        self.context.meta_log.read(look).await?
     }
 
     /// Carries out a wish for all chunkservers that `what` names. Returns them; forgotten ones as they were before.
@@ -110,7 +110,7 @@ impl Cluster {
         let _turn = self.plans.turn.lock().await;
         let before = self.disks(Some(what), Duration::MAX).await?;
         let ids: Vec<ChunkserverId> = before.disks.iter().map(|disk| disk.row.id).collect();
-        let commands = self.context.ledger.peek(|state| {
+        let commands = self.context.meta_log.peek(|state| {
             if wish != Wish::Lose {
                 state.require_managed("this command")?;
             }
@@ -122,7 +122,7 @@ impl Cluster {
             )));
         }
         for command in commands {
-            self.context.ledger.propose(command).await?;
+            self.context.meta_log.propose(command).await?;
         }
         tracing::info!(
             ?wish,
@@ -143,7 +143,7 @@ impl Cluster {
     pub async fn balance_leaders(&self) -> Result<bool, Refusal> {
         self.context.may_decide().await?;
         let now = Instant::now();
-        let view = self.context.ledger.read(|state| self.view(state, now)).await?;
+        let view = self.context.meta_log.read(|state| self.view(state, now)).await?;
         let is_even = view.is_complete && leaders::are_even(&view, Limits::from(&self.context.config));
         self.plans.memory().rapid_since = (!is_even).then_some(now);
         Ok(is_even)

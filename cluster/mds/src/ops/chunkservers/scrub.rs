@@ -33,8 +33,8 @@ pub struct Report {
     pub unread: u64,
     /// Damaged blocks that were found.
     pub damaged: u64,
-    /// Those of them that were mended.
-    pub mended: u64,
+    /// Those of them that were repaired.
+    pub repaired: u64,
     /// Replicas of chunks that have other data than the leader's.
     pub differing: u64,
     /// Replicas of chunks that could not be compared.

@@ -34,12 +34,12 @@ impl Cluster {
     /// Runs the schedulers once and starts the operators that they plan. Also sets the gauges.
     pub async fn tick(&self) {
         self.watch(Instant::now());
-        if self.context.is_newest().is_err() || self.context.ledger.peek(MetaState::is_recovering) {
+        if self.context.is_newest().is_err() || self.context.meta_log.peek(MetaState::is_recovering) {
             return;
         }
         let _turn = self.plans.turn.lock().await;
         let now = Instant::now();
-        let view = self.context.ledger.peek(|state| self.view(state, now));
+        let view = self.context.meta_log.peek(|state| self.view(state, now));
         // Without any report this server may be cut off, or run on an old copy.
         if view.servers.keys().any(|id| view.is_up(*id)) {
             self.schedule(&view, now).await;
@@ -59,10 +59,10 @@ impl Cluster {
         let obstacles = if view.is_complete { plan.obstacles } else { Vec::new() };
         self.context.topology().set_obstacles(obstacles.clone());
         self.plans.memory().obstacles = obstacles;
-        let observations = self.context.ledger.peek(|state| observations(state, view, unix_ms()));
+        let observations = self.context.meta_log.peek(|state| observations(state, view, unix_ms()));
         if !observations.is_empty()
             && let Err(refusal) =
-                self.context.ledger.propose(Command::Place(Decision::Observe(observations))).await
+                self.context.meta_log.propose(Command::Place(Decision::Observe(observations))).await
         {
             return tracing::warn!(%refusal, "could not record which chunkservers are silent or full");
         }
@@ -72,7 +72,7 @@ impl Cluster {
 
     async fn start(&self, operator: &Operator, view: &View, now: Instant) {
         if let Some(command) = command(operator, view)
-            && let Err(refusal) = self.context.ledger.propose(command).await
+            && let Err(refusal) = self.context.meta_log.propose(command).await
         {
             return tracing::warn!(method = method(operator), %refusal, "could not start an operator");
         }

@@ -23,18 +23,18 @@ impl Cluster {
     /// # Errors
     /// `Precondition` while a chunkserver, or a gateway with an open volume, may be too old. `Unavailable` for some seconds after a start.
     pub async fn raise_level(&self, force: bool) -> Result<(Level, Level), Refusal> {
-        let level = self.context.ledger.read(MetaState::level).await?;
+        let level = self.context.meta_log.read(MetaState::level).await?;
         if level >= Level::newest() {
             return Ok((level, level));
         }
         self.context.is_newest()?;
         let next = Level::newest();
         let now = Instant::now();
-        self.context.ledger.peek(|state| may_follow(state, &self.context.topology(), next, now))?;
+        self.context.meta_log.peek(|state| may_follow(state, &self.context.topology(), next, now))?;
         if force {
-            self.context.ledger.peek(|state| are_gone(state, &self.context.leases(), next, now))?;
+            self.context.meta_log.peek(|state| are_gone(state, &self.context.leases(), next, now))?;
         }
-        self.context.ledger.propose(Command::RaiseLevel { level: next, force }).await?;
+        self.context.meta_log.propose(Command::RaiseLevel { level: next, force }).await?;
         tracing::info!(level = %next, "the cluster's level is raised, older builds are refused from now on");
         Ok((level, next))
     }
@@ -43,13 +43,18 @@ impl Cluster {
     /// installs a newer build later can still go back.
     pub(super) async fn reach_initial_level(&self) -> Result<(), Refusal> {
         let wanted = Level::new(self.context.config.initial_level);
-        let workers = self.context.crew().living(Instant::now()).map(|(_, worker)| worker.newest_level).min();
-        let level = self.context.ledger.peek(|state| {
+        let workers = self
+            .context
+            .worker_registry()
+            .living(Instant::now())
+            .map(|(_, worker)| worker.newest_level)
+            .min();
+        let level = self.context.meta_log.peek(|state| {
             initial_level(state, &self.context.topology(), workers.map_or(wanted, |known| known.min(wanted)))
         });
         let Some(level) = level else { return Ok(()) };
 
-        self.context.ledger.propose(Command::RaiseLevel { level, force: false }).await?;
+        self.context.meta_log.propose(Command::RaiseLevel { level, force: false }).await?;
         tracing::info!(%level, "the new cluster has its level, builds that do not know it are refused");
         Ok(())
     }
@@ -57,7 +62,7 @@ impl Cluster {
     /// Refuses a chunkserver that is too old. If a chunkserver knows of a newer level than this server, the metadata was restored from an
     /// older backup, and the level is raised.
     pub(super) async fn follow_level(&self, heard: Level, newest: Level) -> Result<(), Refusal> {
-        let level = self.context.ledger.peek(MetaState::level);
+        let level = self.context.meta_log.peek(MetaState::level);
         newest.is_enough_for(level).map_err(Refusal::precondition)?;
         if heard > level {
             if let Err(why) = heard.is_known() {
@@ -65,7 +70,7 @@ impl Cluster {
                 return Err(Refusal::precondition(why));
             }
             tracing::warn!(level = %heard, before = %level, "the cluster had a newer level than this metadata, and keeps it");
-            self.context.ledger.propose(Command::RaiseLevel { level: heard, force: true }).await?;
+            self.context.meta_log.propose(Command::RaiseLevel { level: heard, force: true }).await?;
         }
         Ok(())
     }

@@ -89,7 +89,7 @@ impl Cluster {
         let sessions = self.context.leases().alive(now);
         let waiters = self.context.waiters().prune(now);
         let transfers = self.transfers_in_flight().len();
-        let (levels, changes) = self.context.ledger.peek(|state| {
+        let (levels, changes) = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let scene = self.scene(state, &topology);
             let survey = Survey::of(&scene);
@@ -127,8 +127,8 @@ impl Cluster {
     /// `Unavailable` if this server does not lead.
     pub async fn status(&self) -> Result<Status, Refusal> {
         // Only the lead is proven: in a large cluster, the look may take longer than the lease lasts.
-        self.context.ledger.read(|_| ()).await?;
-        Ok(self.context.ledger.peek(|state| self.status_of(state)))
+        self.context.meta_log.read(|_| ()).await?;
+        Ok(self.context.meta_log.peek(|state| self.status_of(state)))
     }
 
     fn status_of(&self, state: &MetaState) -> Status {
@@ -176,13 +176,13 @@ impl Cluster {
 
     fn condition(&self, scene: &Scene, survey: &Survey, past: &Past) -> Condition {
         let mut condition = condition(scene, survey, past);
-        if let Some(text) = self.context.ledger.servers_warning() {
+        if let Some(text) = self.context.meta_log.servers_warning() {
             condition.warn_of_metadata(text);
         }
         condition.warn_of_silent_gateways(scene.state, &self.context.leases(), scene.now);
-        let lacks_worker = self.context.crew().is_missing(scene.now);
+        let lacks_worker = self.context.worker_registry().is_missing(scene.now);
         condition.warn_of_tasks(scene.state, lacks_worker);
-        condition.warn_of_stalls(scene.state, &self.context.crew(), scene.now);
+        condition.warn_of_stalls(scene.state, &self.context.worker_registry(), scene.now);
         condition.warn_of_hosts(
             &View { state: scene.state, reports: &self.context.reports(), now: scene.now },
             scene.now_ms,

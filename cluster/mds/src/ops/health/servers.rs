@@ -100,7 +100,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
     let damaged = finders(|found| found.blocks);
     if !damaged.is_empty() {
         let text = format!(
-            "{} damaged blocks that no other replica could mend: start chunkservers that are down, or restore the data that the log \
+            "{} damaged blocks that no other replica could repair: start chunkservers that are down, or restore the data that the log \
              there names from a backup; then run spline cluster scrub",
             have(&damaged)
         );

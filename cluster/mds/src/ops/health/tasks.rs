@@ -2,21 +2,21 @@
 
 use super::words::LINES_MAX;
 use crate::condition::{Condition, Writes};
-use crate::ops::tasks::worker_registry::Crew;
+use crate::ops::tasks::worker_registry::WorkerRegistry;
 use crate::state::MetaState;
-use crate::state::task_table::{Agenda, Attempt, RowId, Stage, Task};
+use crate::state::task_table::{Attempt, RowId, Stage, Task, TaskTable};
 use std::time::Instant;
 
 /// A task that is still tried is warned of after so many failures. Fewer come from an ordinary restart.
 const FAILURES_TOLD: u32 = 3;
 
 impl Condition {
-    /// Adds what is wrong with the agenda.
+    /// Adds what is wrong with the task table.
     pub fn warn_of_tasks(&mut self, state: &MetaState, lacks_worker: bool) {
         if lacks_worker {
             self.warn_of_no_worker(state);
         }
-        let Agenda { open, ended, schedules, .. } = state.agenda();
+        let TaskTable { open, ended, schedules, .. } = state.task_table();
         let alarms =
             |is_so: fn(&Task) -> bool| ended.iter().rev().filter(move |(_, task)| task.alarms && is_so(task));
         let mismatches = alarms(|task| task.findings.mismatch).map(|(id, Task { target, .. })| {
@@ -80,7 +80,7 @@ impl Condition {
     }
 
     fn warn_of_stale_schedules(&mut self, state: &MetaState) {
-        let stale = state.agenda().schedules.iter().filter(|(id, _)| state.is_stale_schedule(**id));
+        let stale = state.task_table().schedules.iter().filter(|(id, _)| state.is_stale_schedule(**id));
         let lines = stale.filter_map(|(id, row)| {
             let (volume, rule) = (&state.volume(row.volume)?.name, &row.rule);
             let command = match &row.store {
@@ -97,22 +97,22 @@ impl Condition {
     }
 
     /// Adds what stands still, before it has failed often enough for [`Self::warn_of_tasks`].
-    pub fn warn_of_stalls(&mut self, state: &MetaState, crew: &Crew, now: Instant) {
+    pub fn warn_of_stalls(&mut self, state: &MetaState, worker_registry: &WorkerRegistry, now: Instant) {
         let stalled = |(id, task): (&RowId, &Task)| {
             let attempt = Attempt { task: *id, number: task.attempt };
-            let is_hindered =
-                task.retry_ms > 0 && (task.stage == Stage::Waiting || crew.progress(attempt).done == 0);
-            let why = crew.stall(attempt).or(is_hindered.then_some(&task.error))?;
+            let is_hindered = task.retry_ms > 0
+                && (task.stage == Stage::Waiting || worker_registry.progress(attempt).done == 0);
+            let why = worker_registry.stall(attempt).or(is_hindered.then_some(&task.error))?;
             Some((
                 *id,
                 format!("task {id} ({} of {}) makes no progress: {why}", task.work.kind(), task.target),
             ))
         };
-        let untold = state.agenda().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
+        let untold = state.task_table().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
         self.warn_of_some("task_failed", untold.filter_map(stalled));
 
-        let stores = state.agenda().stores().map(|store| &store.location.name);
-        let unserved = stores.filter(|store| crew.waits_for(store, now)).map(|store| {
+        let stores = state.task_table().stores().map(|store| &store.location.name);
+        let unserved = stores.filter(|store| worker_registry.waits_for(store, now)).map(|store| {
             let text = format!(
                 "reads of restored volumes wait for backup store {store}: check it and the way to it, see the log of spline-worker"
             );
@@ -122,7 +122,7 @@ impl Condition {
     }
 
     fn warn_of_no_worker(&mut self, state: &MetaState) {
-        let Agenda { open, schedules, pins, .. } = state.agenda();
+        let TaskTable { open, schedules, pins, .. } = state.task_table();
         let mut restored = pins.values().filter_map(|pin| state.user_of(pin));
         if let Some(first) = restored.next() {
             let text = format!(

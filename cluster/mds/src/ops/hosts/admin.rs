@@ -34,14 +34,14 @@ pub struct Invited {
 impl Context {
     /// Looks at the register and the reports.
     pub fn view<T>(&self, look: impl FnOnce(&View) -> T) -> T {
-        self.ledger.peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
+        self.meta_log.peek(|state| look(&View { state, reports: &self.reports(), now: Instant::now() }))
     }
 
     /// Waits until all servers follow the present policy, so that the answer to a change means that it is in force. Returns those that
     /// have not confirmed it in time, or never can.
     pub async fn spread_policy(&self) -> Vec<String> {
         let (revision, end) =
-            (self.ledger.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
+            (self.meta_log.peek(|state| state.register().revision), Instant::now() + SPREAD_LIMIT);
         self.settle().await;
         loop {
             let behind = self.view(|view| view.behind(revision));
@@ -113,7 +113,7 @@ impl Hosts {
                 names.len()
             )));
         }
-        context.ledger.peek(|state| workers::check_roles(state, &roles))?;
+        context.meta_log.peek(|state| workers::check_roles(state, &roles))?;
         context.reports().own.is_inviting = true;
         self.prepare(context).await?;
         while Self::is_too_early(context) {
@@ -202,7 +202,7 @@ impl Hosts {
         self.signer(context).map_err(|refusal| Refusal::precondition(refusal.message))?;
         if names.is_empty() {
             names = context
-                .ledger
+                .meta_log
                 .peek(|state| state.register().joined().map(|(name, _)| name.clone()).collect());
         }
         log(context, HostCommand::Order(names.clone())).await.map(|()| names)
@@ -215,7 +215,7 @@ impl Hosts {
     pub async fn give(&self, context: &Context, host: HostName, ids: Vec<u32>) -> Result<(), Refusal> {
         self.prepare(context).await?;
         let unknown = context
-            .ledger
+            .meta_log
             .peek(|state| ids.iter().find(|id| state.chunkserver(ChunkserverId::new(**id)).is_none()));
         match unknown {
             Some(id) => {
@@ -231,7 +231,7 @@ impl Hosts {
     /// Without `force`: `Precondition`, which names those who still need it.
     pub async fn close(&self, context: &Context, force: bool) -> Result<(), Refusal> {
         self.prepare(context).await?;
-        if !force && context.ledger.peek(|state| state.register().plain.is_open()) {
+        if !force && context.meta_log.peek(|state| state.register().plain.is_open()) {
             context.settle().await;
             let speakers = context.view(|view| view.speak_plain());
             if !speakers.is_empty() {
@@ -288,7 +288,7 @@ impl Hosts {
     pub async fn replace(&self, context: &Context) -> Result<(), Refusal> {
         self.prepare(context).await?;
         let one = self.making.lock().await;
-        if context.ledger.peek(|state| state.register().phase().is_none()) || !self.has_newest_key() {
+        if context.meta_log.peek(|state| state.register().phase().is_none()) || !self.has_newest_key() {
             let certificate = self.make_authority(context).await?;
             tracing::info!(new = %certificate.fingerprint(), "the authority is replaced, as an operator has asked");
             log(context, HostCommand::Replace(certificate, unix_ms())).await?;

@@ -47,16 +47,16 @@ impl Hosts {
     /// If a new cluster can not be closed.
     pub async fn start(&self) -> Result<(), Refusal> {
         self.apply_policy();
-        if self.members.is_alone() && self.terms.ledger.peek(|state| state.members().is_empty()) {
+        if self.members.is_alone() && self.terms.meta_log.peek(|state| state.members().is_empty()) {
             let terms = &self.terms;
             let context = Context::new(
-                terms.ledger.clone(),
+                terms.meta_log.clone(),
                 terms.config.clone(),
                 terms.metrics.clone(),
                 Arc::clone(&terms.age),
             );
             return self.prepare(&context).await.or_else(|refusal| {
-                let is_new = terms.ledger.peek(|state| state.is_new() && !state.register().exists());
+                let is_new = terms.meta_log.peek(|state| state.is_new() && !state.register().exists());
                 if is_new { Err(refusal) } else { Ok(()) }
             });
         }
@@ -111,8 +111,8 @@ impl Hosts {
     /// Reports to the leader and renews the host's key, as every server does. A server without a directory has nothing to report.
     async fn report(&self) {
         if self.trust.dir().is_some() {
-            let ledger = self.terms.ledger.clone();
-            let cluster = Box::new(move || ledger.peek(|state| state.cluster().parse().ok()));
+            let meta_log = self.terms.meta_log.clone();
+            let cluster = Box::new(move || meta_log.peek(|state| state.cluster().parse().ok()));
             let leader = Arc::new(Leader::new(vec![self.address.to_string()], ASK_EVERY));
             follow(leader, Process { name: "mds", listen: Some(self.address), cluster }).await;
         }
@@ -120,17 +120,17 @@ impl Hosts {
 
     async fn lead(&self) -> Result<(), Refusal> {
         let (term, has_key) = (self.terms.current().await.ok(), self.has_newest_key());
-        self.terms.ledger.peek(|state| {
+        self.terms.meta_log.peek(|state| {
             self.terms.metrics.hosts.set(term.as_ref().map(|_| state.register()), has_key, unix_ms())
         });
         let Some(context) = term.as_ref().map(|term| &term.context) else { return Ok(()) };
-        if context.ledger.peek(|state| state.format_level() < Level::SNAPSHOTS) {
+        if context.meta_log.peek(|state| state.format_level() < Level::SNAPSHOTS) {
             return Ok(());
         }
         self.prepare(context).await?;
         let grace = (context.config.lease * GRACE_LEASES).clamp(GRACE.0, GRACE.1);
         for command in context
-            .ledger
+            .meta_log
             .peek(|state| plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms()))
         {
             let news = match &command {
@@ -154,7 +154,9 @@ impl Hosts {
     pub async fn prepare(&self, context: &Context) -> Result<(), Refusal> {
         let _one = self.making.lock().await;
         context.reports().own.address = Some(self.address);
-        if context.ledger.peek(|state| !state.register().exists() && state.format_level() >= Level::SNAPSHOTS)
+        if context
+            .meta_log
+            .peek(|state| !state.register().exists() && state.format_level() >= Level::SNAPSHOTS)
         {
             let certificate = self.make_authority(context).await?;
             let (is_new, not_ready) = context.view(|view| (view.state.is_new(), view.not_ready()));
@@ -162,7 +164,7 @@ impl Hosts {
             let plain = if is_new { Plain::default() } else { Plain::everybody() };
             log(context, HostCommand::Found(certificate, unix_ms(), plain, not_ready)).await?;
         }
-        context.ledger.peek(|state| state.register().require())?;
+        context.meta_log.peek(|state| state.register().require())?;
         self.apply_policy();
         let trouble = self.certify_own_host(context).await.err().map(|error| format!("{error:#}"));
         let (host, lacks_key) = (self.own_certificate().map(|shown| shown.host), !self.has_newest_key());
@@ -181,7 +183,7 @@ impl Hosts {
 
     pub(super) fn has_newest_key(&self) -> bool {
         self.terms
-            .ledger
+            .meta_log
             .peek(|state| state.register().newest())
             .is_some_and(|newest| self.keyring.get(newest).is_some())
     }
@@ -195,7 +197,7 @@ impl Hosts {
             register.revision > applied && issuer.is_none_or(|issuer| register.knows(issuer))
         };
         if let Some(policy) =
-            self.terms.ledger.peek(|state| is_due(state.register()).then(|| policy::of(state)))
+            self.terms.meta_log.peek(|state| is_due(state.register()).then(|| policy::of(state)))
             && let Err(error) = self.trust.apply(policy)
         {
             tracing::warn!(%error, "the policy could not be applied");
@@ -207,7 +209,7 @@ impl Hosts {
     async fn exchange_keys(&self, asking: &mut Asking) {
         let (trusted, retired) = self
             .terms
-            .ledger
+            .meta_log
             .peek(|state| (Vec::from_iter(state.register().trusted()), state.register().retired.clone()));
         let Some(newest) = trusted.last().copied() else { return };
         let wanted: Vec<_> =

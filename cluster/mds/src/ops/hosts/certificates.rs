@@ -32,7 +32,7 @@ fn no_key() -> Refusal {
 impl Hosts {
     /// The authority for renewals: all hosts trust it.
     pub(super) fn renewer(&self, context: &Context) -> Result<Arc<Authority>, Refusal> {
-        let signer = context.ledger.peek(|state| {
+        let signer = context.meta_log.peek(|state| {
             state
                 .register()
                 .require()
@@ -43,7 +43,7 @@ impl Hosts {
 
     /// The authority for hosts without a certificate. If the old key is lost, the new authority signs before all trust it.
     pub(super) fn signer(&self, context: &Context) -> Result<Arc<Authority>, Refusal> {
-        let newest = context.ledger.peek(|state| state.register().newest());
+        let newest = context.meta_log.peek(|state| state.register().newest());
         self.renewer(context)
             .or_else(|refusal| newest.and_then(|newest| self.keyring.get(newest)).ok_or(refusal))
     }
@@ -66,14 +66,14 @@ impl Hosts {
         }
         // The answer was lost. The certificate is of use only with its key, so this needs no end.
         let repeated =
-            context.ledger.peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
+            context.meta_log.peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
         if let Some(name) = repeated {
             crate::storage::audit::note("host", &name);
             return self.sign(context, name, key, "join");
         }
         // Checked before the log does, so that strangers write nothing.
         let invited = context
-            .ledger
+            .meta_log
             .peek(|state| state.register().invited(token.secret.hash(), Some(key), unix_ms()).cloned());
         let name = invited.inspect_err(|refusal| {
             figures.refused("token");
@@ -97,7 +97,7 @@ impl Hosts {
         key: &PublicKey,
     ) -> Result<Certified, Refusal> {
         // The backup may not know that this host was removed.
-        context.ledger.peek(|state| state.require_recovered())?;
+        context.meta_log.peek(|state| state.require_recovered())?;
         let signing = signing(&*self.renewer(context)?, key);
         log(context, HostCommand::Renew(name.clone(), shown, signing)).await?;
         self.sign(context, name, key, "renewal")
@@ -111,7 +111,7 @@ impl Hosts {
         key: &PublicKey,
         cause: &'static str,
     ) -> Result<Certified, Refusal> {
-        let found = context.ledger.peek(|state| {
+        let found = context.meta_log.peek(|state| {
             let row = state.register().hosts.get(&name)?;
             let issued = row.offered.iter().chain(&row.current).find(|issued| issued.is_for(key))?;
             Some((

@@ -97,7 +97,7 @@ impl Keyring {
         self.keys().get(&authority).cloned()
     }
 
-    /// Adds `new` keys and those that an operator has put into the file, drops `retired` ones, and mends the file if it differs.
+    /// Adds `new` keys and those that an operator has put into the file, drops `retired` ones, and repairs the file if it differs.
     pub(super) async fn update(&self, mut new: Keys, retired: BTreeSet<Fingerprint>) -> anyhow::Result<()> {
         let (one, dir) = (Arc::clone(&self.writing).lock_owned().await, self.dir.clone());
         new.extend(self.keys().clone());

@@ -58,7 +58,7 @@ impl Hosts {
             register.trusts(shown.issuer)
                 && register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation)
         };
-        self.terms.ledger.peek(|state| accepts(state.register())).then_some(shown)
+        self.terms.meta_log.peek(|state| accepts(state.register())).then_some(shown)
     }
 
     /// Whether processes of this host have yet to learn that the cluster is open. With a certificate they would take it for closed.
@@ -102,7 +102,7 @@ impl Hosts {
         }
         let (old, address, public) = (self.trust.credentials(), outward(self.address.ip()), key.public());
         let here: Vec<_> = spline_trust::local::addresses().into_iter().chain(address).collect();
-        let (name, is_logged) = context.ledger.peek(|state| {
+        let (name, is_logged) = context.meta_log.peek(|state| {
             let register = state.register();
             ensure!(
                 old.as_ref().is_none_or(|old| register.knows(old.issuer())),
@@ -117,7 +117,7 @@ impl Hosts {
             Ok((name.context("another host has this host's name, change it")?, logged.is_some()))
         })?;
         if !is_logged {
-            let has_workers = context.ledger.peek(workers::is_storable);
+            let has_workers = context.meta_log.peek(workers::is_storable);
             let roles = Role::ALL.into_iter().filter(|role| has_workers || *role != Role::Worker).collect();
             log(context, HostCommand::Certify(name.clone(), roles, signing(&authority, &public), address))
                 .await?;

@@ -75,14 +75,14 @@ impl Hosts {
         let revision = report.revision;
         let is_witness = who.address.is_none()
             || who.host.as_ref().is_some_and(|host| host.roles.contains(&Role::Chunkserver));
-        if is_witness && context.ledger.peek(|state| state.register().wants_policy(revision)) {
+        if is_witness && context.meta_log.peek(|state| state.register().wants_policy(revision)) {
             let Some(kept) = kept else { return Ok(Orders { send_policy: true, ..Orders::default() }) };
-            if let Some(later) = context.ledger.peek(|state| policy::later(state, &kept)) {
+            if let Some(later) = context.meta_log.peek(|state| policy::later(state, &kept)) {
                 log(context, HostCommand::Merge(later)).await?;
             }
         }
         self.overtake(context, revision).await?;
-        report.shown.take_if(|shown| context.ledger.peek(|state| !state.register().trusts(shown.issuer)));
+        report.shown.take_if(|shown| context.meta_log.peek(|state| !state.register().trusts(shown.issuer)));
         // A certified host speaks for itself only.
         let certified = who.host.as_ref().filter(|_| who.address.is_some());
         let mut renew = false;
@@ -92,7 +92,7 @@ impl Hosts {
             }
             context.reports().note(report, Instant::now());
         }
-        let policy = context.ledger.peek(|state| {
+        let policy = context.meta_log.peek(|state| {
             // Until the census ends, the backup's policy may let in whom the caller's keeps out.
             let is_early = state.is_recovering() && !is_witness && state.register().wants_policy(revision);
             (state.register().revision > revision && !is_early).then(|| policy::of(state))
@@ -102,7 +102,7 @@ impl Hosts {
 
     /// Processes take only higher revisions. A restore with a wrong clock may have left this one too low.
     async fn overtake(&self, context: &Context, revision: u64) -> Result<(), Refusal> {
-        let own = context.ledger.peek(|state| {
+        let own = context.meta_log.peek(|state| {
             let is_restored = state.is_recovering() || (state.history() > 0 && self.terms.age.is_confirmed());
             Some(state.register().revision).filter(|own| is_restored && (1..revision).contains(own))
         });
@@ -114,7 +114,7 @@ impl Hosts {
 
     /// Notes the use of a certificate, and returns whether it is to be renewed.
     async fn judge(&self, context: &Context, who: &Who, shown: &Shown) -> Result<bool, Refusal> {
-        match context.ledger.peek(|state| standing(state.register(), shown, who.host.as_ref(), unix_ms())) {
+        match context.meta_log.peek(|state| standing(state.register(), shown, who.host.as_ref(), unix_ms())) {
             Standing::Known => {}
             Standing::New(command) => log(context, *command).await?,
             Standing::NeverIssued => {
@@ -122,7 +122,7 @@ impl Hosts {
                 context.reports().note_suspect((shown.host.clone(), shown.generation, from), Instant::now());
             }
         }
-        let is_due = context.ledger.peek(|state| {
+        let is_due = context.meta_log.peek(|state| {
             let row = state
                 .register()
                 .hosts

@@ -36,10 +36,11 @@ pub(super) fn check_roles(state: &MetaState, roles: &Roles) -> Result<(), Refusa
 /// # Errors
 /// `Precondition`, which names the workers that are too old.
 pub fn require_newest(context: &Context) -> Result<(), Refusal> {
-    if context.ledger.peek(MetaState::level) >= Level::newest() {
+    if context.meta_log.peek(MetaState::level) >= Level::newest() {
         return Ok(());
     }
-    let old = too_old(&Vec::from_iter(context.crew().living(Instant::now()).map(|(_, worker)| worker)));
+    let old =
+        too_old(&Vec::from_iter(context.worker_registry().living(Instant::now()).map(|(_, worker)| worker)));
     match old.is_empty() {
         true => Ok(()),
         false => Err(Refusal::precondition(format!(

@@ -37,7 +37,7 @@ pub(super) struct Cache(tokio::sync::Mutex<Option<(Catalogue, Instant)>>);
 pub async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
     // An old copy must not replace a good backup.
     context.may_decide().await?;
-    if context.ledger.peek(MetaState::copyset_count) == 0 {
+    if context.meta_log.peek(MetaState::copyset_count) == 0 {
         return Err(Refusal::precondition(
             "this cluster has no copysets, so it has nothing to back up; is the metadata server's data_dir mounted",
         ));
@@ -54,13 +54,13 @@ pub async fn newer(
     id: ChunkserverId,
     kept: Revision,
 ) -> Result<Option<Catalogue>, Refusal> {
-    let (revision, now) = (context.ledger.revision(), Instant::now());
+    let (revision, now) = (context.meta_log.revision(), Instant::now());
     // During a recovery, the one that it has may know more than this server.
     let is_keeper = |state: &MetaState| {
         let topology = context.topology();
         !state.is_recovering() && keepers(state, |id| topology.can_store(id, now)).contains(&id)
     };
-    if kept >= revision || !context.ledger.peek(is_keeper) {
+    if kept >= revision || !context.meta_log.peek(is_keeper) {
         return Ok(None);
     }
     let mut cache = context.recovery.catalogue.0.lock().await;
@@ -91,8 +91,8 @@ pub(super) fn keepers(state: &MetaState, is_up: impl Fn(ChunkserverId) -> bool) 
 
 async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refusal> {
     context.is_newest()?;
-    context.ledger.read(|_| ()).await?;
-    let store = context.ledger.store();
+    context.meta_log.read(|_| ()).await?;
+    let store = context.meta_log.store();
     let dumped =
         tokio::task::spawn_blocking(move || store.dump(keep)).await.unwrap_or_else(|error| Err(error.into()));
     dumped.map_err(|error| {

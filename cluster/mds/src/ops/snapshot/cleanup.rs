@@ -3,7 +3,7 @@
 //! Called by [`crate::Mds`] and for each heartbeat. The work follows what is to be done, not the number of snapshots.
 
 use super::Snapshots;
-use crate::ops::leadership::Terms;
+use crate::ops::leadership::Leaderships;
 use crate::state::snapshots::{Done, Order, SnapshotCommand, Tally};
 use spline_types::{CopysetId, Epoch, VolumeId};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const COPYSET_ORDERS_MAX: usize = 16;
 pub(super) type Unheld = BTreeMap<(VolumeId, Epoch), Instant>;
 
 /// Tidies whenever this server leads, until the task is aborted.
-pub(crate) async fn keep_tidy(terms: Arc<Terms>) {
+pub(crate) async fn keep_tidy(terms: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(crate::ops::TICK).await;
         match terms.current().await {
@@ -35,7 +35,7 @@ pub(crate) async fn keep_tidy(terms: Arc<Terms>) {
 impl Snapshots {
     async fn tidy(&self) {
         let readers = self.readers().prune(Instant::now());
-        self.context.metrics.snapshots.set(self.context.ledger.peek(|state| state.tally()), readers);
+        self.context.metrics.snapshots.set(self.context.meta_log.peek(|state| state.tally()), readers);
         if self.may_change("tidying").await.is_err() {
             return;
         }
@@ -55,7 +55,7 @@ impl Snapshots {
 
     /// The provisional volumes that nobody has held for a lease.
     fn abandoned(&self, now: Instant) -> Vec<(VolumeId, Epoch)> {
-        let idle: Vec<_> = self.context.ledger.peek(|state| {
+        let idle: Vec<_> = self.context.meta_log.peek(|state| {
             let leases = self.context.leases();
             let idle = state
                 .provisional()
@@ -74,7 +74,7 @@ impl Snapshots {
     /// If it fails, the next tick tries again.
     pub(super) async fn bury(&self) {
         let _one = self.burying.lock().await;
-        let dead = self.context.ledger.peek(|state| {
+        let dead = self.context.meta_log.peek(|state| {
             let unneeded = state.loose().filter(|id| state.needs(*id).next().is_none());
             let (hidden, mut dead): (Vec<_>, Vec<_>) = unneeded.partition(|id| state.ready(*id).is_ok());
             dead.retain(|id| !self.board.is_taken(id.volume));
@@ -96,12 +96,11 @@ impl Snapshots {
         done: Vec<(CopysetId, VolumeId, Order)>,
     ) -> Vec<(CopysetId, VolumeId, Order)> {
         let mut news: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        self.context.ledger.peek(|state| {
+        self.context.meta_log.peek(|state| {
             let is_new = |(copyset, volume, order): &(_, _, _)| {
-                state
-                    .errands(*volume)
-                    .iter()
-                    .any(|errand| errand.order == *order && errand.left.contains(copyset))
+                state.pending_orders(*volume).iter().any(|pending_order| {
+                    pending_order.order == *order && pending_order.left.contains(copyset)
+                })
             };
             for (copyset, volume, order) in done.into_iter().filter(is_new).take(ORDERS_MAX) {
                 news.entry((volume, order)).or_default().push(copyset);
@@ -116,7 +115,7 @@ impl Snapshots {
             tracing::warn!(%refusal, "could not record which orders copysets have carried out");
             return Vec::new();
         }
-        self.context.ledger.peek(|state| {
+        self.context.meta_log.peek(|state| {
             let of = |&copyset: &CopysetId| {
                 state
                     .orders_for(copyset)

@@ -35,23 +35,23 @@ impl Snapshots {
     ) -> Result<(VolumeInfo, bool), Refusal> {
         check_name(name)?;
         self.may_change("a clone").await?;
-        let ledger = &self.context.ledger;
-        let (source, parent) = ledger.peek(|state| source(state, of))?;
+        let meta_log = &self.context.meta_log;
+        let (source, parent) = meta_log.peek(|state| source(state, of))?;
         size.iter().try_for_each(|size| check_size(*size, parent.block_size))?;
         let asked = Asked { source, parent, name, size };
-        let existed = ledger.peek(|state| existing(state, &asked))?.is_some()
+        let existed = meta_log.peek(|state| existing(state, &asked))?.is_some()
             || match self.add_clone(&asked).await {
                 // The same request may have come twice at once.
                 Err(refusal) if refusal.kind == RefusalKind::Exists => true,
                 other => other.map(|()| false)?,
             };
-        let id = ledger.peek(|state| existing(state, &asked))?.ok_or_else(|| no_such_volume(name))?;
+        let id = meta_log.peek(|state| existing(state, &asked))?.ok_or_else(|| no_such_volume(name))?;
         tracing::info!(source = %of, %name, %id, existed, "volume cloned");
         Ok((self.volumes.get_by_id(id).await?, existed))
     }
 
     async fn add_clone(&self, asked: &Asked<'_>) -> Result<(), Refusal> {
-        self.context.ledger.peek(check_count)?;
+        self.context.meta_log.peek(check_count)?;
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked).await;
         }
@@ -67,7 +67,7 @@ impl Snapshots {
     }
 
     async fn add_over(&self, id: SnapshotId, asked: &Asked<'_>) -> Result<(), Refusal> {
-        let layer = self.context.ledger.peek(|state| state.as_layer(id))?;
+        let layer = self.context.meta_log.peek(|state| state.as_layer(id))?;
         let clone = NewClone {
             name: asked.name.clone(),
             size: asked.size.unwrap_or(layer.size),
@@ -88,7 +88,7 @@ impl Snapshots {
     pub fn place(&self, segments: &SegmentSet) -> Result<Vec<Turns>, Refusal> {
         let (count, needed) =
             (segments.iter().take(PLACES_MAX).count(), self.context.config.chunkservers_needed());
-        let placed = self.context.ledger.peek(|state| {
+        let placed = self.context.meta_log.peek(|state| {
             crate::scheduler::allocation::place_many(
                 state,
                 &self.context.topology(),

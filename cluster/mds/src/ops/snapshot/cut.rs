@@ -80,14 +80,14 @@ impl Snapshots {
     /// # Errors
     /// `Exists` if only some exist; `InUse` for a silent gateway or a rollback; `NoSpace` at a limit; `NotFound`; `Invalid`.
     pub async fn cut(&self, names: &[VolumeName], origin: Origin, force: bool) -> Result<Cut, Refusal> {
-        let (start, ledger) = (Instant::now(), &self.context.ledger);
+        let (start, meta_log) = (Instant::now(), &self.context.meta_log);
         self.may_change("a snapshot").await?;
-        let wanted = ledger.peek(|state| wanted(state, names, origin))?;
+        let wanted = meta_log.peek(|state| wanted(state, names, origin))?;
         let turn =
             self.board.take(wanted.iter().map(|(volume, _)| *volume).collect(), start + TURN_LIMIT).await;
         let until = Instant::now() + PATIENCE;
         loop {
-            if let Some(ids) = ledger.read(|state| existing(state, &wanted)).await?? {
+            if let Some(ids) = meta_log.read(|state| existing(state, &wanted)).await?? {
                 return Ok(Cut { ids, existed: true });
             }
             let turn = turn.as_ref().ok_or_else(|| {
@@ -96,7 +96,7 @@ impl Snapshots {
                     joined(names)
                 ))
             })?;
-            let attempt = ledger.peek(|state| self.plan(state, &wanted, origin, force))?;
+            let attempt = meta_log.peek(|state| self.plan(state, &wanted, origin, force))?;
             let ids: Vec<_> = attempt.cut.parts.iter().map(|part| part.id).collect();
             let Err(setback) = self.attempt(turn, attempt, force).await else {
                 self.context.metrics.snapshots.cut(start.elapsed());
@@ -104,7 +104,7 @@ impl Snapshots {
                 return Ok(Cut { ids, existed: false });
             };
             turn.post(&[]);
-            if ledger.peek(|state| ids.iter().any(|id| state.snapshot(*id).is_some())) {
+            if meta_log.peek(|state| ids.iter().any(|id| state.snapshot(*id).is_some())) {
                 self.log(SnapshotCommand::Bury(ids)).await?;
             }
             self.overcome(setback, force, until).await?;
@@ -130,7 +130,7 @@ impl Snapshots {
                 }
                 Ok(())
             }
-            Setback::Silent(parts) => Err(self.context.ledger.peek(|state| {
+            Setback::Silent(parts) => Err(self.context.meta_log.peek(|state| {
                 let volumes: Vec<_> = parts.iter().filter_map(|part| state.volume(part.id.volume)).collect();
                 Refusal::in_use(format!(
                     "a gateway does not answer, and its guests may still write: start it, or use `spline snapshot create --force` if \
@@ -227,7 +227,7 @@ impl Snapshots {
             && !awaited.is_empty()
         {
             self.context
-                .ledger
+                .meta_log
                 .read(|state| awaited.iter().try_for_each(|part| may_answer(state, part)))
                 .await??;
             if Instant::now() >= until {
@@ -239,7 +239,7 @@ impl Snapshots {
             None => Ok(()),
             Some(part) => Err(Setback::Void(format!(
                 "a gateway did not hold its guest until the slowest one had cut: name={}",
-                self.context.ledger.peek(|state| state.title(part.id))
+                self.context.meta_log.peek(|state| state.title(part.id))
             ))),
         }
     }
@@ -253,7 +253,7 @@ impl Snapshots {
         let until = Instant::now() + FOLLOW_LIMIT;
         let mut listener = self.board.listen(sessions.iter().map(|told| told.volume).collect());
         loop {
-            let orders: Vec<_> = self.context.ledger.peek(|state| {
+            let orders: Vec<_> = self.context.meta_log.peek(|state| {
                 let era = |told: &SessionEra| {
                     let volume = state.volume(told.volume).filter(|_| !state.is_recovering())?;
                     (volume.epoch == told.epoch).then_some(volume.lineage.era)

@@ -45,18 +45,18 @@ struct Slot {
     answer: Option<Hold>,
 }
 
-pub(super) struct Board {
+pub(super) struct CutCoordinator {
     slots: Mutex<HashMap<VolumeId, Slot>>,
     news: broadcast::Sender<VolumeId>,
 }
 
-impl Default for Board {
+impl Default for CutCoordinator {
     fn default() -> Self {
         Self { slots: Mutex::default(), news: broadcast::Sender::new(NEWS_MAX) }
     }
 }
 
-impl Board {
+impl CutCoordinator {
     /// Waits until no other cut has any of the volumes.
     pub(super) async fn take(&self, volumes: BTreeSet<VolumeId>, until: Instant) -> Option<Turn<'_>> {
         let mut listener = self.listen(volumes.clone());
@@ -133,7 +133,7 @@ impl Listener {
 
 /// The right to cut some volumes.
 pub(super) struct Turn<'a> {
-    board: &'a Board,
+    board: &'a CutCoordinator,
     volumes: BTreeSet<VolumeId>,
 }
 

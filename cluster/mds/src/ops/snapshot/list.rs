@@ -39,7 +39,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`.
     pub async fn get(&self, id: SnapshotId) -> Result<SnapshotInfo, Refusal> {
-        self.context.ledger.read(|state| Ok(SnapshotInfo::of(state, id, state.ready(id)?))).await?
+        self.context.meta_log.read(|state| Ok(SnapshotInfo::of(state, id, state.ready(id)?))).await?
     }
 
     /// A page of the snapshots of all volumes, or of those that have or had a name; and `after` for the next page.
@@ -70,7 +70,7 @@ impl Snapshots {
                 rows.get(PAGE_ROWS - 1).map(|(id, _)| *id),
             ))
         };
-        self.context.ledger.read(page).await?
+        self.context.meta_log.read(page).await?
     }
 
     /// The names of the clones that need a snapshot, or any snapshot of a volume.
@@ -86,7 +86,7 @@ impl Snapshots {
             let clones = layers.into_iter().flat_map(|layers| state.children(layers));
             Ok(clones.filter_map(|id| Some(state.owner(id)?.name.clone())).collect())
         };
-        self.context.ledger.read(names).await?
+        self.context.meta_log.read(names).await?
     }
 }
 

@@ -6,9 +6,9 @@ use super::Tasks;
 use super::relay::Question;
 use crate::clock::unix_ms;
 use crate::ops::TICK;
-use crate::ops::leadership::{Term, Terms};
+use crate::ops::leadership::{Leadership, Leaderships};
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{Agenda, AgendaCommand, Chore, Ending, RowId, Stage};
+use crate::state::task_table::{Chore, Ending, RowId, Stage, TaskCommand, TaskTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +30,7 @@ enum Duty {
 }
 
 /// Does the duties whenever this server leads.
-pub async fn keep(terms: Arc<Terms>) {
+pub async fn keep(terms: Arc<Leaderships>) {
     loop {
         match terms.current().await {
             Ok(term) => serve(&terms, &term).await,
@@ -41,7 +41,7 @@ pub async fn keep(terms: Arc<Terms>) {
 }
 
 /// Returns when the term is over, and drops its duties.
-async fn serve(terms: &Terms, term: &Arc<Term>) {
+async fn serve(terms: &Leaderships, term: &Arc<Leadership>) {
     let (mut running, mut busy) = (JoinSet::new(), BTreeMap::<Duty, AbortHandle>::new());
     while terms.last().is_some_and(|last| Arc::ptr_eq(&last, term)) {
         while running.try_join_next().is_some() {}
@@ -62,7 +62,7 @@ async fn serve(terms: &Terms, term: &Arc<Term>) {
     term.tasks.over.store(true, Ordering::Relaxed);
 }
 
-async fn carry_out(term: Arc<Term>, duty: Duty) {
+async fn carry_out(term: Arc<Leadership>, duty: Duty) {
     let result = match &duty {
         Duty::Tidy(store) => term.tasks.tidy(store).await,
         Duty::Run(schedule) => term.tasks.run_schedule(*schedule).await,
@@ -74,12 +74,12 @@ async fn carry_out(term: Arc<Term>, duty: Duty) {
 }
 
 /// The schedules whose expired backups are still to be deleted, with their stores.
-fn unpruned(agenda: &Agenda) -> impl Iterator<Item = (RowId, &String)> {
-    agenda.schedules.iter().filter_map(|(id, row)| row.unpruned.and(Some((*id, row.store.as_ref()?))))
+fn unpruned(task_table: &TaskTable) -> impl Iterator<Item = (RowId, &String)> {
+    task_table.schedules.iter().filter_map(|(id, row)| row.unpruned.and(Some((*id, row.store.as_ref()?))))
 }
 
-fn has_failed(agenda: &Agenda, backup: &str) -> bool {
-    let mut failed = agenda.ended.values().filter(|task| task.stage == Stage::Failed);
+fn has_failed(task_table: &TaskTable, backup: &str) -> bool {
+    let mut failed = task_table.ended.values().filter(|task| task.stage == Stage::Failed);
     failed.any(|task| task.work.backup().is_some_and(|made| made.address.id == backup))
 }
 
@@ -87,35 +87,38 @@ impl Tasks {
     /// Does what only needs the log, and returns the duties.
     async fn tick(&self) -> Result<Vec<Duty>, Refusal> {
         let (context, now) = (&self.context, Instant::now());
-        let workers = context.crew().living(now).count();
-        context.ledger.peek(|state| context.metrics.tasks.set(state.agenda(), workers, unix_ms()));
+        let workers = context.worker_registry().living(now).count();
+        context.meta_log.peek(|state| context.metrics.tasks.set(state.task_table(), workers, unix_ms()));
         if !self.may_act().await {
             return Ok(Vec::new());
         }
-        for attempt in context.ledger.peek(|state| context.crew().silent(state.agenda().attempts(), now)) {
-            let progress = context.crew().progress(attempt);
+        for attempt in context
+            .meta_log
+            .peek(|state| context.worker_registry().silent(state.task_table().attempts(), now))
+        {
+            let progress = context.worker_registry().progress(attempt);
             self.finish(attempt, progress, Ending::Silent).await?;
         }
         self.keep_up().await?;
-        Ok(context.ledger.peek(|state| {
-            let agenda = state.agenda();
-            let stores = agenda.chores.values().map(|chore| &chore.backup.store);
+        Ok(context.meta_log.peek(|state| {
+            let task_table = state.task_table();
+            let stores = task_table.chores.values().map(|chore| &chore.backup.store);
             let stores: BTreeSet<_> = stores
-                .chain(unpruned(agenda).map(|(_, store)| store))
-                .filter(|store| workers > 0 && !agenda.is_read_only(store))
+                .chain(unpruned(task_table).map(|(_, store)| store))
+                .filter(|store| workers > 0 && !task_table.is_read_only(store))
                 .collect();
             stores
                 .into_iter()
                 .cloned()
                 .map(Duty::Tidy)
-                .chain(agenda.due(unix_ms()).into_iter().map(Duty::Run))
+                .chain(task_table.due(unix_ms()).into_iter().map(Duty::Run))
                 .collect()
         }))
     }
 
     pub(super) async fn keep_up(&self) -> Result<(), Refusal> {
-        if self.context.ledger.peek(|state| state.needs_upkeep(unix_ms())) {
-            self.log(AgendaCommand::Upkeep).await?;
+        if self.context.meta_log.peek(|state| state.needs_upkeep(unix_ms())) {
+            self.log(TaskCommand::Upkeep).await?;
         }
         Ok(())
     }
@@ -128,8 +131,8 @@ impl Tasks {
             self.sweep_soon(store, false).await;
         }
 
-        let schedules: Vec<_> = self.context.ledger.peek(|state| {
-            unpruned(state.agenda()).filter(|(_, of)| *of == store).map(|(id, _)| id).collect()
+        let schedules: Vec<_> = self.context.meta_log.peek(|state| {
+            unpruned(state.task_table()).filter(|(_, of)| *of == store).map(|(id, _)| id).collect()
         });
         for schedule in schedules {
             result = result.and(self.prune(schedule).await);
@@ -139,19 +142,19 @@ impl Tasks {
 
     /// Sets `needs_sweep` if it has deleted the parts of a failed backup, or anything in a full store.
     pub(super) async fn do_chores(&self, store: &str, needs_sweep: &mut bool) -> Result<(), Refusal> {
-        let mut chores = self.context.ledger.peek(|state| state.agenda().chores.clone());
+        let mut chores = self.context.meta_log.peek(|state| state.task_table().chores.clone());
         chores.retain(|_, chore| chore.backup.store == store);
         let mut result = Ok(());
         for (id, Chore { backup, pin }) in chores {
-            let has_failed =
-                pin.is_none() && self.context.ledger.peek(|state| has_failed(state.agenda(), &backup.id));
+            let has_failed = pin.is_none()
+                && self.context.meta_log.peek(|state| has_failed(state.task_table(), &backup.id));
             let question = match pin {
                 Some(user) => Question::Unpin(backup, user),
                 None => Question::Delete(backup),
             };
             match self.ask(store, question).await {
                 Ok(reply) => {
-                    self.log(AgendaCommand::Cleared(id)).await?;
+                    self.log(TaskCommand::Cleared(id)).await?;
                     *needs_sweep |= has_failed || reply.is_full;
                 }
                 Err(refusal) => result = result.and(Err(refusal)),

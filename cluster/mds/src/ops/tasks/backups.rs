@@ -6,7 +6,7 @@ use crate::ops::snapshot::Origin;
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
 use crate::state::snapshots::SnapshotId;
-use crate::state::task_table::{Address, AgendaCommand, Backup, RowId, Wish, Work};
+use crate::state::task_table::{Address, Backup, RowId, TaskCommand, Wish, Work};
 use spline_types::{SnapshotName, VolumeName};
 
 /// A request for a backup.
@@ -38,7 +38,7 @@ impl Tasks {
         let store = &self.writable_store(store).await?.name;
         let named =
             |state: &MetaState| source.snapshot().map(|_| Ok(state.snapshot_named(source)?.0)).transpose();
-        let snapshot: Result<_, Refusal> = self.context.ledger.read(named).await?;
+        let snapshot: Result<_, Refusal> = self.context.meta_log.read(named).await?;
         let snapshot = snapshot?;
         let volume = match snapshot {
             Some(snapshot) => snapshot.volume,
@@ -47,7 +47,7 @@ impl Tasks {
         // Who asks for a full backup does not trust the one that exists.
         let era = snapshot.map(|snapshot| snapshot.era).filter(|_| !full || name.is_some());
         let wish = Wish { store, volume, era, name: name.as_ref().map(SnapshotName::as_str) };
-        let seen = self.context.ledger.read(|state| state.agenda().last()).await?;
+        let seen = self.context.meta_log.read(|state| state.task_table().last()).await?;
         if let Some(ordered) = self.ordered_before(&wish, seen).await? {
             return Ok(ordered);
         }
@@ -58,7 +58,7 @@ impl Tasks {
         let backup = Backup { full: *full, ..self.new_backup(snapshot, store, wish.name)? };
         let own = backup.address.clone();
         let task = self
-            .add(AgendaCommand::BackUp { backup, by_era: era.is_some(), by_name: name.is_some(), seen })
+            .add(TaskCommand::BackUp { backup, by_era: era.is_some(), by_name: name.is_some(), seen })
             .await?;
         let ordered = self.ordered_by(task).await?;
         tracing::info!(%source, store, backup = ordered.address.id, %task, "backup ordered");
@@ -69,7 +69,9 @@ impl Tasks {
         if wish.era.is_none() && wish.name.is_none() {
             return Ok(None);
         }
-        if let Some(task) = self.context.ledger.read(|state| state.agenda().fulfilling(wish, seen)).await?? {
+        if let Some(task) =
+            self.context.meta_log.read(|state| state.task_table().fulfilling(wish, seen)).await??
+        {
             return self.ordered_by(task).await.map(Some);
         }
         for backup in self.backups_of(wish.store, wish.volume).await?.into_iter().rev() {
@@ -107,7 +109,7 @@ impl Tasks {
             volume: snapshot.volume,
             id: random_id(),
         };
-        self.context.ledger.peek(|state| {
+        self.context.meta_log.peek(|state| {
             let row = state.ready(snapshot)?;
             let name = name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
             let volume =
@@ -143,7 +145,7 @@ impl Tasks {
         let is_full = self.ask(store, Question::Delete(backup.address.clone())).await?.is_full;
         tracing::info!(backup = id, store, "backup deleted");
 
-        if is_full || self.context.ledger.peek(|state| state.agenda().has_failed_backup(store)) {
+        if is_full || self.context.meta_log.peek(|state| state.task_table().has_failed_backup(store)) {
             self.sweep_soon(store, *cluster != self.cluster()).await;
         }
         Ok(true)
@@ -152,7 +154,7 @@ impl Tasks {
     /// Orders a sweep, because the space may be needed before the daily one.
     pub(super) async fn sweep_soon(&self, store: &str, all_clusters: bool) {
         let sweep = Work::Sweep { store: store.to_owned(), all_clusters };
-        if let Err(refusal) = self.log(AgendaCommand::Start(sweep)).await {
+        if let Err(refusal) = self.log(TaskCommand::Start(sweep)).await {
             tracing::warn!(store, %refusal, "could not order a sweep, the daily one will free the space");
         }
     }
@@ -165,7 +167,7 @@ impl Tasks {
         self.may_change("a backup").await?;
         let only = if id.is_empty() { None } else { Some(self.existing(store, id).await?.address) };
         let store = self.store(only.as_ref().map_or(store, |backup| &backup.store)).await?.name;
-        self.add(AgendaCommand::Start(Work::Verify { store, only, percent })).await
+        self.add(TaskCommand::Start(Work::Verify { store, only, percent })).await
     }
 
     /// Has a store swept now.
@@ -173,6 +175,6 @@ impl Tasks {
         self.may_change("a backup store").await?;
         let store = self.writable_store(store).await?.name;
         self.clear_up(&store).await?;
-        self.add(AgendaCommand::Start(Work::Sweep { store, all_clusters })).await
+        self.add(TaskCommand::Start(Work::Sweep { store, all_clusters })).await
     }
 }

@@ -15,10 +15,10 @@ impl Tasks {
         self.deletions().push(Arc::downgrade(&deletion));
 
         let users = |state: &MetaState| {
-            let pins = state.agenda().pins.values().filter(|pin| pin.backup == *backup);
+            let pins = state.task_table().pins.values().filter(|pin| pin.backup == *backup);
             Vec::from_iter(pins.map(|pin| pin.user.clone()))
         };
-        let mut missing = self.context.ledger.read(users).await?;
+        let mut missing = self.context.meta_log.read(users).await?;
         if !missing.is_empty() {
             let listed = self
                 .ask_at(store.clone(), Question::ListVolume(backup.cluster.clone(), backup.volume))
@@ -38,7 +38,7 @@ impl Tasks {
                 ))
             })?;
             // Its removal may have overtaken it.
-            if !self.context.ledger.read(users).await?.contains(&user) {
+            if !self.context.meta_log.read(users).await?.contains(&user) {
                 self.ask_at(store.clone(), Question::Unpin(backup.clone(), user)).await?;
             }
         }

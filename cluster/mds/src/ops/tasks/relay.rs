@@ -121,7 +121,7 @@ impl Listed {
 impl Tasks {
     pub(super) async fn ask_at(&self, store: Location, question: Question) -> Result<Reply, Refusal> {
         let (name, began) = (store.name.clone(), Instant::now());
-        let mut reply = self.context.crew().ask(store, question.clone())?;
+        let mut reply = self.context.worker_registry().ask(store, question.clone())?;
         self.news.notify_waiters();
         while began.elapsed() < ANSWER_LIMIT {
             if let Ok(answer) = tokio::time::timeout(LOOK_EVERY, &mut reply).await {
@@ -129,12 +129,14 @@ impl Tasks {
                     answer.map_err(|_| Refusal::internal("a question to a worker was dropped"))??;
                 return question.check(&answer, &name).map(|()| answer);
             }
-            self.context.ledger.read(|_| ()).await?;
+            self.context.meta_log.read(|_| ()).await?;
             if self.is_over() {
                 return Err(Refusal::unavailable("the lead of the metadata was interrupted, try again"));
             }
             // A worker that is just being started gets time to call.
-            if began.elapsed() >= QUESTION_SILENCE && self.context.crew().is_missing(Instant::now()) {
+            if began.elapsed() >= QUESTION_SILENCE
+                && self.context.worker_registry().is_missing(Instant::now())
+            {
                 return Err(Refusal::precondition(format!(
                     "no worker runs, and only workers reach backup stores: start spline-worker: store={name}"
                 )));
@@ -155,7 +157,7 @@ impl Tasks {
 
     /// The backups that a question lists, without those that are not done as tasks: they may still be deleted unasked.
     pub(super) async fn listed(&self, store: &str, question: Question) -> Result<Vec<Listed>, Refusal> {
-        let unsettled = || self.context.ledger.read(|state| state.agenda().unsettled_backups());
+        let unsettled = || self.context.meta_log.read(|state| state.task_table().unsettled_backups());
         let before = unsettled().await?;
         let mut backups = self.ask(store, question).await?.backups;
         let after = unsettled().await?;
@@ -191,7 +193,7 @@ impl Tasks {
         }
 
         let cluster = self.cluster();
-        let id = self.context.ledger.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
+        let id = self.context.meta_log.peek(|state| Some(state.volume_named(&volume.parse().ok()?)?.id));
         let is_own = |address: &Address| address.cluster == cluster && Some(address.volume) == id;
         backups.retain(|backup| volume.is_empty() || backup.volume == volume || is_own(&backup.address));
         backups.sort_by_key(|backup| (backup.created_ms, backup.address.volume, backup.era));
@@ -211,9 +213,10 @@ impl Tasks {
                 super::clipped(id)
             )));
         }
-        let making =
-            |state: &MetaState| Some(state.agenda().backups().find(|(_, backup)| backup.address.id == id)?.0);
-        if let Some(task) = self.context.ledger.read(making).await? {
+        let making = |state: &MetaState| {
+            Some(state.task_table().backups().find(|(_, backup)| backup.address.id == id)?.0)
+        };
+        if let Some(task) = self.context.meta_log.read(making).await? {
             return Err(Refusal::in_use(format!(
                 "the backup is still being made: run `spline task wait {task}` or `spline task cancel {task}`: backup={id}"
             )));
@@ -250,10 +253,11 @@ impl Tasks {
     }
 
     async fn stores_meant(&self, store: &str) -> Result<Vec<String>, Refusal> {
-        let all =
-            |state: &MetaState| state.agenda().stores().map(|store| store.location.name.clone()).collect();
+        let all = |state: &MetaState| {
+            state.task_table().stores().map(|store| store.location.name.clone()).collect()
+        };
         match store {
-            "" => self.context.ledger.read(all).await,
+            "" => self.context.meta_log.read(all).await,
             store => Ok(vec![store.to_owned()]),
         }
     }

@@ -7,7 +7,7 @@ use crate::ops::volume::{check_count, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::state::snapshots::{Layer, NewClone, SegmentSet, SnapshotId, Source};
-use crate::state::task_table::{AgendaCommand, RowId};
+use crate::state::task_table::{RowId, TaskCommand};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{BlockSize, Level, OnUnavailable, VolumeName};
 
@@ -41,7 +41,7 @@ impl Tasks {
         let mut existed = self.is_restored(id, name, size).await?;
         let (mut unpinned, mut archived) = (false, false);
         if !existed {
-            self.context.ledger.peek(check_count)?;
+            self.context.meta_log.peek(check_count)?;
             let backup = self.existing(store, id).await?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(
@@ -78,7 +78,7 @@ impl Tasks {
                     && matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id)
             })
         };
-        match self.context.ledger.read(is_used).await? {
+        match self.context.meta_log.read(is_used).await? {
             false => Ok(()),
             true => Err(Refusal::exists(format!(
                 "the volume exists, and has been opened since it was restored from this backup, so nothing was restored; choose another \
@@ -88,7 +88,8 @@ impl Tasks {
     }
 
     async fn is_restored(&self, id: &str, name: &VolumeName, size: Option<u64>) -> Result<bool, Refusal> {
-        let Some(volume) = self.context.ledger.read(|state| state.volume_named(name).cloned()).await? else {
+        let Some(volume) = self.context.meta_log.read(|state| state.volume_named(name).cloned()).await?
+        else {
             return Ok(false);
         };
         match volume.lineage.source {
@@ -110,12 +111,12 @@ impl Tasks {
     ) -> Result<bool, Refusal> {
         // The cluster's id tells whose pin it is, should it be left behind.
         let user = format!("{:.40}.{}", self.cluster(), random_id());
-        let pin = self.add(AgendaCommand::Pin(address.clone(), user.clone())).await?;
+        let pin = self.add(TaskCommand::Pin(address.clone(), user.clone())).await?;
         let may_be_deleted = self.is_being_deleted(address);
         let made = async {
             // A leader of level 3 would delete a backup that has no pin.
             let question =
-                match self.context.ledger.peek(MetaState::level) >= Level::WORKERS && !may_be_deleted {
+                match self.context.meta_log.peek(MetaState::level) >= Level::WORKERS && !may_be_deleted {
                     true => Question::PinIfWritable(address.clone(), user),
                     false => Question::Pin(address.clone(), user),
                 };
@@ -123,12 +124,12 @@ impl Tasks {
             clone.layer.segments =
                 segments.into_iter().filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size).collect();
             clone.places = self.snapshots.place(&clone.layer.segments)?;
-            self.log(AgendaCommand::Restore { pin, clone, lazy }).await.map(|_| !unwritable.is_empty())
+            self.log(TaskCommand::Restore { pin, clone, lazy }).await.map(|_| !unwritable.is_empty())
         };
         let made = made.await;
         if made.is_err() {
             // If this fails too, or the call is dropped, the upkeep releases it.
-            let _ = self.log(AgendaCommand::Release(pin)).await;
+            let _ = self.log(TaskCommand::Release(pin)).await;
         }
         made
     }
@@ -140,11 +141,11 @@ impl Tasks {
     pub async fn remove_pin(&self, store: &str, id: &str, user: &str) -> Result<bool, Refusal> {
         self.may_change("a backup").await?;
         let is_needed = |state: &MetaState| {
-            state.agenda().pins.values().any(|pin| pin.user == user)
+            state.task_table().pins.values().any(|pin| pin.user == user)
                 // A running backup pins its base under a name that has its own id.
-                || state.agenda().backups().any(|(_, backup)| user.contains(&backup.address.id))
+                || state.task_table().backups().any(|(_, backup)| user.contains(&backup.address.id))
         };
-        if self.context.ledger.read(is_needed).await? {
+        if self.context.meta_log.read(is_needed).await? {
             return Err(Refusal::in_use(format!(
                 "a restored volume or a running backup of this cluster needs the pin, which then goes by itself: pin={user:.64}"
             )));

@@ -8,7 +8,7 @@ use crate::ops::snapshot::Origin;
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
 use crate::state::schedule_rule::{Rule, name_at};
-use crate::state::task_table::{Address, AgendaCommand, Backup, RowId, Schedule, Work};
+use crate::state::task_table::{Address, Backup, RowId, Schedule, TaskCommand, Work};
 use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Era, VolumeName};
 
@@ -54,20 +54,20 @@ impl Tasks {
             None => snapshot_name(name).map(|_| None)?,
         };
 
-        let ledger = &self.context.ledger;
+        let meta_log = &self.context.meta_log;
         let find = |state: &MetaState| {
-            let (id, row) = state.agenda().schedule_of(volume, store.as_deref())?;
+            let (id, row) = state.task_table().schedule_of(volume, store.as_deref())?;
             ShownSchedule::of(state, id, row)
         };
         let command =
-            ledger.peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
+            meta_log.peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
         // Only a new row is not stale.
-        if let Some(stale) = ledger.read(find).await?.filter(|old| old.is_stale) {
-            self.log(AgendaCommand::Unschedule(vec![stale.id])).await?;
+        if let Some(stale) = meta_log.read(find).await?.filter(|old| old.is_stale) {
+            self.log(TaskCommand::Unschedule(vec![stale.id])).await?;
         }
         self.log(command).await?;
         tracing::info!(%name, store, %rule, "schedule set");
-        ledger.read(find).await
+        meta_log.read(find).await
     }
 
     /// Removes such a schedule. An empty name means all stores.
@@ -78,7 +78,7 @@ impl Tasks {
             let store = Some(self.store(store).await?.name);
             meant.retain(|schedule| schedule.row.store == store);
         }
-        self.log(AgendaCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect())).await?;
+        self.log(TaskCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect())).await?;
         tracing::info!(%name, store, "schedule turned off");
         Ok(())
     }
@@ -93,8 +93,8 @@ impl Tasks {
             Some(name) => Some(self.volume(name).await?.id),
             None => None,
         };
-        let all = self.context.ledger.read(|state| {
-            (state.agenda().schedules.iter())
+        let all = self.context.meta_log.read(|state| {
+            (state.task_table().schedules.iter())
                 .filter(|(_, row)| {
                     row.store.is_some() == backups && only.is_none_or(|only| only == row.volume)
                 })
@@ -109,10 +109,10 @@ impl Tasks {
     /// Runs a schedule that is due. If the leader changes before that is logged, it runs once more.
     pub(super) async fn run_schedule(&self, id: RowId) -> Result<(), Refusal> {
         let look = |state: &MetaState| {
-            let schedule = state.agenda().schedules.get(&id)?;
+            let schedule = state.task_table().schedules.get(&id)?;
             Some((state.volume(schedule.volume)?.name.clone(), schedule.store.clone()))
         };
-        let Some((name, store)) = self.context.ledger.read(look).await? else { return Ok(()) };
+        let Some((name, store)) = self.context.meta_log.read(look).await? else { return Ok(()) };
         let (kind, result) = match store {
             Some(store) => ("backup", self.scheduled_backup(&name, &store).await),
             None => ("snapshot", self.scheduled_snapshot(&name).await),
@@ -120,7 +120,7 @@ impl Tasks {
         self.context.metrics.tasks.schedule_ran(kind, result.is_ok());
 
         let error = result.err().map(|refusal| refusal.message);
-        match self.context.ledger.read(|state| state.run_command(id, error.clone(), unix_ms())).await? {
+        match self.context.meta_log.read(|state| state.run_command(id, error.clone(), unix_ms())).await? {
             Some(command) => self.log(command).await.map(drop),
             None => Ok(()),
         }
@@ -138,7 +138,7 @@ impl Tasks {
         let start = async {
             self.writable_store(store).await?;
             let backup = self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
-            self.log(AgendaCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
+            self.log(TaskCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
         };
         let details = [("source", volume.as_str()), ("store", store)];
         audit::scheduled(&self.context, "backup.create", &details, start).await.map(drop)
@@ -146,14 +146,14 @@ impl Tasks {
 
     /// Deletes the backups that a schedule does not keep, if it has made a new one.
     pub(super) async fn prune(&self, id: RowId) -> Result<(), Refusal> {
-        let row = || self.context.ledger.read(|state| state.agenda().schedules.get(&id).cloned());
+        let row = || self.context.meta_log.read(|state| state.task_table().schedules.get(&id).cloned());
         let Some(Schedule { volume, store: Some(store), unpruned: Some(task), .. }) = row().await? else {
             return Ok(());
         };
         let deleted = async {
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
-            let from = self.context.ledger.peek(|state| state.deletable_from(id));
+            let from = self.context.meta_log.peek(|state| state.deletable_from(id));
             for backup in row().await?.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
                 let (details, delete) =
                     ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
@@ -164,7 +164,7 @@ impl Tasks {
         };
         let deleted = deleted.await;
         let told = deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
-        self.log(AgendaCommand::Pruned(id, told)).await.and(deleted).map(drop)
+        self.log(TaskCommand::Pruned(id, told)).await.and(deleted).map(drop)
     }
 }
 

@@ -4,7 +4,7 @@ use super::relay::{Question, Reply};
 use super::{TEXT_MAX, Tasks};
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
-use crate::state::task_table::{AgendaCommand, Location};
+use crate::state::task_table::{Location, TaskCommand};
 use spline_types::Level;
 use std::time::Duration;
 
@@ -38,9 +38,9 @@ impl Tasks {
         }
 
         let stores = || {
-            self.context.ledger.read(|state| {
-                state.agenda().has_store(&store)?;
-                Ok::<Vec<_>, Refusal>(state.agenda().stores().map(|row| row.location.clone()).collect())
+            self.context.meta_log.read(|state| {
+                state.task_table().has_store(&store)?;
+                Ok::<Vec<_>, Refusal>(state.task_table().stores().map(|row| row.location.clone()).collect())
             })
         };
         for _ in 0..TESTS_MAX {
@@ -50,7 +50,7 @@ impl Tasks {
             let _turn = self.adding.lock().await;
             if stores().await??.iter().all(|row| known.contains(row)) {
                 let Added { existed, read_only, .. } = added;
-                self.log(AgendaCommand::AddStore(Location { read_only, ..store.clone() })).await?;
+                self.log(TaskCommand::AddStore(Location { read_only, ..store.clone() })).await?;
                 tracing::info!(name = store.name, url = store.url, read_only, existed, "backup store added");
                 return Ok(added);
             }
@@ -97,7 +97,7 @@ impl Tasks {
 
     /// Until then, workers may run that do not know `what`.
     fn require_workers_level(&self, what: &str) -> Result<(), Refusal> {
-        match self.context.ledger.peek(MetaState::level) {
+        match self.context.meta_log.peek(MetaState::level) {
             level if level >= Level::WORKERS => Ok(()),
             level => Err(Refusal::precondition(format!(
                 "{what} needs a newer level of the cluster: when all servers, gateways and workers run this build, run `spline cluster \
@@ -111,11 +111,11 @@ impl Tasks {
     pub async fn remove_store(&self, name: &str) -> Result<bool, Refusal> {
         check_store_name(name)?;
         self.may_change("a backup store").await?;
-        if self.context.ledger.read(|state| state.agenda().store(name).is_err()).await? {
+        if self.context.meta_log.read(|state| state.task_table().store(name).is_err()).await? {
             return Ok(false);
         }
         let is_clean = self.clear_up(name).await?;
-        self.log(AgendaCommand::RemoveStore(name.to_owned())).await?;
+        self.log(TaskCommand::RemoveStore(name.to_owned())).await?;
         tracing::info!(name, pins_or_parts_left = !is_clean, "backup store removed");
         Ok(true)
     }

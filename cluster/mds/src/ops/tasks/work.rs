@@ -7,7 +7,7 @@ use crate::clock::unix_ms;
 use crate::state::MetaState;
 use crate::state::command::Answer;
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::task_table::{AgendaCommand, Attempt, Ending, Location, Progress};
+use crate::state::task_table::{Attempt, Ending, Location, Progress, TaskCommand};
 use spline_types::Level;
 use std::time::{Duration, Instant};
 
@@ -51,10 +51,10 @@ impl Tasks {
         self.context.is_newest()?;
         worker
             .newest_level
-            .is_enough_for(self.context.ledger.peek(MetaState::level))
+            .is_enough_for(self.context.meta_log.peek(MetaState::level))
             .map_err(Refusal::precondition)?;
         if report.leaving {
-            self.context.crew().leave(worker.id);
+            self.context.worker_registry().leave(worker.id);
             for (attempt, progress) in running {
                 self.finish(*attempt, *progress, Ending::Left).await?;
             }
@@ -62,14 +62,14 @@ impl Tasks {
         }
         let now = Instant::now();
         {
-            let mut crew = self.context.crew();
-            crew.hear(worker, answering, now)?;
-            crew.hear_stalls(worker.id, report.stalls.clone());
+            let mut worker_registry = self.context.worker_registry();
+            worker_registry.hear(worker, answering, now)?;
+            worker_registry.hear_stalls(worker.id, report.stalls.clone());
         }
         for (attempt, progress) in running.iter().filter(|(attempt, _)| self.counts(*attempt)) {
-            self.context.crew().advance(*attempt, *progress, now);
+            self.context.worker_registry().advance(*attempt, *progress, now);
         }
-        while now.elapsed() < POLL && self.context.crew().has(worker.id) {
+        while now.elapsed() < POLL && self.context.worker_registry().has(worker.id) {
             let news = self.news.notified();
             let begin = if report.room > 0 { self.take(report).await? } else { None };
             let stop: Vec<_> = running
@@ -77,7 +77,7 @@ impl Tasks {
                 .map(|(attempt, _)| *attempt)
                 .filter(|attempt| !self.counts(*attempt))
                 .collect();
-            let questions = self.context.crew().hand_out(worker.id, Instant::now());
+            let questions = self.context.worker_registry().hand_out(worker.id, Instant::now());
             if begin.is_some() || !stop.is_empty() || !questions.is_empty() {
                 return Ok(Orders { begin, stop, questions });
             }
@@ -88,7 +88,7 @@ impl Tasks {
     }
 
     fn counts(&self, attempt: Attempt) -> bool {
-        self.context.ledger.peek(|state| state.agenda().attempted(attempt).is_some())
+        self.context.meta_log.peek(|state| state.task_table().attempted(attempt).is_some())
     }
 
     async fn take(&self, report: &Report) -> Result<Option<Attempt>, Refusal> {
@@ -100,10 +100,10 @@ impl Tasks {
             Some(store) => state.next_attempt_without(store, unix_ms()),
             None => state.next_attempt(unix_ms()),
         };
-        let Some(attempt) = self.context.ledger.peek(next) else {
+        let Some(attempt) = self.context.meta_log.peek(next) else {
             return Ok(None);
         };
-        match self.log(AgendaCommand::Take(attempt, report.worker.address.to_string())).await {
+        match self.log(TaskCommand::Take(attempt, report.worker.address.to_string())).await {
             Err(refusal) if refusal.kind == RefusalKind::Conflict => Ok(None),
             taken => taken.map(|_| Some(attempt)),
         }
@@ -126,7 +126,7 @@ impl Tasks {
         }
         self.may_change("a task").await?;
         if let Ending::Done(findings) = &mut ending
-            && self.context.ledger.peek(MetaState::format_level) < Level::WORKERS
+            && self.context.meta_log.peek(MetaState::format_level) < Level::WORKERS
         {
             // The older format has no field for them, and they must not pass without a word.
             findings.damaged_objects =
@@ -134,8 +134,8 @@ impl Tasks {
         }
 
         let how = ending.name();
-        if let Answer::Row(id) = self.log(AgendaCommand::End(attempt, progress, ending)).await? {
-            let task = self.context.ledger.peek(|state| state.agenda().task(id).cloned())?;
+        if let Answer::Row(id) = self.log(TaskCommand::End(attempt, progress, ending)).await? {
+            let task = self.context.meta_log.peek(|state| state.task_table().task(id).cloned())?;
             let (kind, target, state) = (task.work.kind(), task.target, task.stage.name());
             self.context.metrics.tasks.attempt_ended(kind, how);
             match task.error.as_str() {
@@ -153,7 +153,7 @@ fn barred_store<'a>(state: &'a MetaState, report: &Report) -> Option<&'a str> {
         return None;
     }
     let store_of = state.store_finder();
-    let tasks = report.running.iter().filter_map(|(attempt, _)| state.agenda().attempted(*attempt));
+    let tasks = report.running.iter().filter_map(|(attempt, _)| state.task_table().attempted(*attempt));
     let mut stores = tasks.map(|task| store_of(&task.work));
     let first = stores.next()??;
     stores.all(|store| store == Some(first)).then_some(first)

@@ -63,7 +63,7 @@ struct Asked {
 }
 
 /// The workers.
-pub struct Crew {
+pub struct WorkerRegistry {
     began: Instant,
     members: BTreeMap<u64, Member>,
     attempts: BTreeMap<Attempt, (Instant, Progress)>,
@@ -71,7 +71,7 @@ pub struct Crew {
     last_question: u64,
 }
 
-impl Crew {
+impl WorkerRegistry {
     /// Knows of nobody yet.
     pub fn new(began: Instant) -> Self {
         // An answer to a question of another term must not fit one of this term.
@@ -239,43 +239,47 @@ mod tests {
     #[test]
     fn an_attempt_is_silent_ten_seconds_after_it_was_heard_or_first_seen() {
         let start = Instant::now();
-        let mut crew = Crew::new(start);
+        let mut worker_registry = WorkerRegistry::new(start);
         let both = [1, 2].map(|task| Attempt { task: RowId(task), number: 2 });
-        assert_eq!(crew.silent(both.into_iter(), start), []);
-        crew.advance(both[0], Progress::default(), start + SILENCE / 2);
-        crew.advance(Attempt { number: 1, ..both[1] }, Progress::default(), start + SILENCE / 2);
-        assert_eq!(crew.silent(both.into_iter(), start + SILENCE), [both[1]]);
-        assert_eq!(crew.silent(both.into_iter(), start + 2 * SILENCE), both);
+        assert_eq!(worker_registry.silent(both.into_iter(), start), []);
+        worker_registry.advance(both[0], Progress::default(), start + SILENCE / 2);
+        worker_registry.advance(Attempt { number: 1, ..both[1] }, Progress::default(), start + SILENCE / 2);
+        assert_eq!(worker_registry.silent(both.into_iter(), start + SILENCE), [both[1]]);
+        assert_eq!(worker_registry.silent(both.into_iter(), start + 2 * SILENCE), both);
     }
 
     #[test]
     fn a_question_is_asked_again_if_it_was_lost_or_its_worker_is_silent() {
         let start = Instant::now();
         let at = |steps: u32| start + steps * QUESTION_SILENCE;
-        let mut crew = Crew::new(start);
-        let waiting = crew.ask(Location::default(), Question::ListAll).expect("queued");
-        let id = crew.hand_out(1, at(0))[0].0;
-        crew.hear(&worker(1), &[], at(0)).expect("heard");
-        assert_eq!(crew.hand_out(1, at(0)).len(), 1, "it never arrived");
-        crew.hear(&worker(1), &[id], at(1)).expect("heard");
-        assert_eq!(crew.hand_out(2, at(1)).len(), 0, "the first one is at it");
-        assert_eq!(crew.hand_out(2, at(2)).len(), 1);
+        let mut worker_registry = WorkerRegistry::new(start);
+        let waiting = worker_registry.ask(Location::default(), Question::ListAll).expect("queued");
+        let id = worker_registry.hand_out(1, at(0))[0].0;
+        worker_registry.hear(&worker(1), &[], at(0)).expect("heard");
+        assert_eq!(worker_registry.hand_out(1, at(0)).len(), 1, "it never arrived");
+        worker_registry.hear(&worker(1), &[id], at(1)).expect("heard");
+        assert_eq!(worker_registry.hand_out(2, at(1)).len(), 0, "the first one is at it");
+        assert_eq!(worker_registry.hand_out(2, at(2)).len(), 1);
         drop(waiting);
-        assert_eq!(crew.hand_out(3, at(9)).len(), 0, "nobody waits");
+        assert_eq!(worker_registry.hand_out(3, at(9)).len(), 0, "nobody waits");
     }
 
     #[test]
     fn a_store_that_hangs_keeps_no_question_from_another() {
         let now = Instant::now();
-        let mut crew = Crew::new(now);
+        let mut worker_registry = WorkerRegistry::new(now);
         let at = |name: &str| Location { name: name.into(), ..Location::default() };
-        let waiting =
-            Vec::from_iter((0..QUESTIONS_MAX).map_while(|_| crew.ask(at("hung"), Question::ListAll).ok()));
-        assert_eq!((waiting.len(), crew.hand_out(1, now).len()), (QUESTIONS_PER_STORE, QUESTIONS_PER_WORKER));
-
-        let _sound = crew.ask(at("sound"), Question::ListAll).expect("queued");
+        let waiting = Vec::from_iter(
+            (0..QUESTIONS_MAX).map_while(|_| worker_registry.ask(at("hung"), Question::ListAll).ok()),
+        );
         assert_eq!(
-            Vec::from_iter(crew.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)),
+            (waiting.len(), worker_registry.hand_out(1, now).len()),
+            (QUESTIONS_PER_STORE, QUESTIONS_PER_WORKER)
+        );
+
+        let _sound = worker_registry.ask(at("sound"), Question::ListAll).expect("queued");
+        assert_eq!(
+            Vec::from_iter(worker_registry.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)),
             ["sound"]
         );
     }
@@ -283,12 +287,17 @@ mod tests {
     #[test]
     fn the_seats_of_dead_workers_are_used_again() {
         let start = Instant::now();
-        let mut crew = Crew::new(start);
-        assert!(!crew.is_missing(start));
-        (1..=WORKERS_MAX).for_each(|id| crew.hear(&worker(id.into()), &[], start).expect("heard"));
-        assert!(crew.hear(&worker(0), &[], start).is_err());
-        assert!(!crew.is_missing(start + SILENCE / 2) && crew.is_missing(start + SILENCE));
-        crew.hear(&worker(0), &[], start + SILENCE).expect("heard");
-        assert_eq!(Vec::from_iter(crew.living(start + SILENCE).map(|(seat, _)| seat.get())), [u32::MAX]);
+        let mut worker_registry = WorkerRegistry::new(start);
+        assert!(!worker_registry.is_missing(start));
+        (1..=WORKERS_MAX).for_each(|id| worker_registry.hear(&worker(id.into()), &[], start).expect("heard"));
+        assert!(worker_registry.hear(&worker(0), &[], start).is_err());
+        assert!(
+            !worker_registry.is_missing(start + SILENCE / 2) && worker_registry.is_missing(start + SILENCE)
+        );
+        worker_registry.hear(&worker(0), &[], start + SILENCE).expect("heard");
+        assert_eq!(
+            Vec::from_iter(worker_registry.living(start + SILENCE).map(|(seat, _)| seat.get())),
+            [u32::MAX]
+        );
     }
 }

@@ -70,7 +70,7 @@ pub struct VolumeWait {
 /// What the checks of a chunkserver have found and could not put right.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unsound {
-    /// Damaged blocks that no other replica could mend.
+    /// Damaged blocks that no other replica could repair.
     pub blocks: u64,
     /// Chunks that have other data on another replica.
     pub chunks: u64,

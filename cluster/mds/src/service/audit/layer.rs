@@ -4,7 +4,7 @@
 
 use super::actions::{self, Action};
 use crate::ops::audit::rate_limit::Ration;
-use crate::ops::leadership::Terms;
+use crate::ops::leadership::Leaderships;
 use crate::storage::audit::Call;
 use spline_rpc::caller::Who;
 use spline_rpc::rights::{self, Role};
@@ -36,13 +36,13 @@ pub(crate) struct Audited<S> {
 }
 
 struct Recorder {
-    terms: Arc<Terms>,
+    terms: Arc<Leaderships>,
     /// Of the log and of the journal.
     rations: Mutex<[Ration; 2]>,
 }
 
 impl<S> Audited<S> {
-    pub(crate) fn new(inner: S, terms: &Arc<Terms>) -> Self {
+    pub(crate) fn new(inner: S, terms: &Arc<Leaderships>) -> Self {
         let rations =
             Mutex::new([FAILURES_LOGGED, FAILURES_TOLD].map(|rate| Ration::new(rate, Instant::now())));
         Self { inner, recorder: Arc::new(Recorder { terms: Arc::clone(terms), rations }) }

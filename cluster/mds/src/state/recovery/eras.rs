@@ -120,8 +120,9 @@ impl MetaState {
                 self.erase_volume(id);
                 continue;
             }
-            let due = self.errands(id).iter().filter(|errand| self.is_due(id, &errand.order));
-            self.put_errands(id, due.cloned().collect());
+            let due =
+                self.pending_orders(id).iter().filter(|pending_order| self.is_due(id, &pending_order.order));
+            self.put_pending_orders(id, due.cloned().collect());
             self.order_list(id);
         }
     }

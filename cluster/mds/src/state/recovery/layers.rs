@@ -49,7 +49,8 @@ impl MetaState {
         let Some(lost) = chain.last().filter(|layer| !layer.is_backup && self.is_dead(layer)) else {
             return Ok(());
         };
-        let mut left = self.errands(lost.id.volume).iter().flat_map(|errand| &errand.left);
+        let mut left =
+            self.pending_orders(lost.id.volume).iter().flat_map(|pending_order| &pending_order.left);
         match left.find(|copyset| !self.is_given_up(**copyset)) {
             None => Ok(()),
             Some(copyset) => Err(Refusal::unavailable(format!(
@@ -140,7 +141,8 @@ impl MetaState {
     pub(super) fn recover_covers(&mut self, &Covers { volume: id, end, whole }: &Covers) {
         let Some(volume) = self.owner(id).filter(|_| self.is_recovering()) else { return };
         let is_covered = |layer: &Layer| whole >= layer.chunk_counts().map(|(_, count)| count).sum::<u32>();
-        let rolls_back = self.errands(id).iter().any(|errand| self.is_due(id, &errand.order));
+        let rolls_back =
+            self.pending_orders(id).iter().any(|pending_order| self.is_due(id, &pending_order.order));
         match &volume.lineage.layer {
             Some(layer) if self.is_dead(layer) && is_covered(layer) => {
                 // A snapshot dies only when nothing needs it. A layer that is merely forgotten may lie below older snapshots.
@@ -175,7 +177,7 @@ impl MetaState {
 
     fn is_dead(&self, layer: &Layer) -> bool {
         match layer.is_backup {
-            true => self.agenda.layer(layer.id.volume).is_none(),
+            true => self.task_table.layer(layer.id.volume).is_none(),
             false => self.snapshot(layer.id).is_none(),
         }
     }

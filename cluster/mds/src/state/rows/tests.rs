@@ -7,7 +7,7 @@ use crate::state::members::MemberCommand;
 use crate::state::recovery::Step;
 use crate::state::replicas::Decision;
 use crate::state::snapshots::SnapshotCommand;
-use crate::state::task_table::AgendaCommand;
+use crate::state::task_table::TaskCommand;
 
 /// A command on each line.
 const COMMANDS: &str = include_str!("commands.jsonl");
@@ -52,7 +52,7 @@ fn rows_keep_their_bytes() {
 fn each_kind_has_a_sample() {
     assert_complete::<Key>(ROWS);
     assert_complete::<Command>(COMMANDS);
-    assert_complete::<AgendaCommand>(COMMANDS);
+    assert_complete::<TaskCommand>(COMMANDS);
     assert_complete::<Decision>(COMMANDS);
     assert_complete::<HostCommand>(COMMANDS);
     assert_complete::<MemberCommand>(COMMANDS);

@@ -18,7 +18,7 @@ impl MetaState {
             }
         });
         let rollback = self.rollback(id.volume).filter(|(to, _)| *to == id).map(|_| "a rollback".to_owned());
-        clones.chain(rollback).chain(self.agenda.needs(id))
+        clones.chain(rollback).chain(self.task_table.needs(id))
     }
 
     pub(in crate::state) fn hide(&mut self, id: SnapshotId) {
@@ -85,7 +85,7 @@ impl MetaState {
     /// Removes a volume with all its snapshots, and has copysets free its chunks.
     pub(in crate::state) fn erase_volume(&mut self, id: VolumeId) {
         self.ids_of(id).into_iter().for_each(|snapshot| self.remove_snapshot(snapshot));
-        self.put_errands(id, Vec::new());
+        self.put_pending_orders(id, Vec::new());
         self.free_segments(id);
         self.take_volume(id);
     }

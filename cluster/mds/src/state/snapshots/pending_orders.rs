@@ -1,6 +1,6 @@
 //! Rollbacks and lists of living snapshots: orders that stay in the state until each copyset of the volume has carried them out.
 
-use super::{Done, Errand, Order, SnapshotId, mark, with_any_volume};
+use super::{Done, Order, PendingOrder, SnapshotId, mark, with_any_volume};
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
 use crate::state::rows::Key;
@@ -10,22 +10,25 @@ use std::mem::discriminant;
 
 impl MetaState {
     /// The orders about a volume that some copyset has not carried out.
-    pub fn errands(&self, volume: VolumeId) -> &[Errand] {
-        self.snapshots.errands.get(&volume).map_or(&[], Vec::as_slice)
+    pub fn pending_orders(&self, volume: VolumeId) -> &[PendingOrder] {
+        self.snapshots.pending_orders.get(&volume).map_or(&[], Vec::as_slice)
     }
 
     /// What a copyset has to do, in this sequence.
     pub fn orders_for(&self, copyset: CopysetId) -> impl Iterator<Item = (VolumeId, &Order)> {
         self.snapshots.owed.range(with_any_volume(copyset..=copyset)).flat_map(|(copyset, volume)| {
-            let own = self.errands(*volume).iter().filter(|errand| errand.left.contains(copyset));
-            own.map(|errand| (*volume, &errand.order))
+            let own = self
+                .pending_orders(*volume)
+                .iter()
+                .filter(|pending_order| pending_order.left.contains(copyset));
+            own.map(|pending_order| (*volume, &pending_order.order))
         })
     }
 
     /// The rollback that is under way, and its snapshot.
-    pub fn rollback(&self, volume: VolumeId) -> Option<(SnapshotId, &Errand)> {
-        self.errands(volume).iter().find_map(|errand| match errand.order {
-            Order::RollBack { snapshot: era, .. } => Some((SnapshotId { volume, era }, errand)),
+    pub fn rollback(&self, volume: VolumeId) -> Option<(SnapshotId, &PendingOrder)> {
+        self.pending_orders(volume).iter().find_map(|pending_order| match pending_order.order {
+            Order::RollBack { snapshot: era, .. } => Some((SnapshotId { volume, era }, pending_order)),
             Order::Living { .. } => None,
         })
     }
@@ -35,11 +38,11 @@ impl MetaState {
     /// # Errors
     /// The message for a refusal.
     pub fn require_no_rollback(&self, volume: VolumeId) -> Result<(), String> {
-        let Some((to, errand)) = self.rollback(volume) else { return Ok(()) };
+        let Some((to, pending_order)) = self.rollback(volume) else { return Ok(()) };
         Err(format!(
             "the volume is being rolled back, try again when that has ended: snapshot={} copysets_left={}",
             self.title(to),
-            errand.left.len()
+            pending_order.left.len()
         ))
     }
 
@@ -83,8 +86,11 @@ impl MetaState {
     /// Tells the copysets of a new segment. Its gateway may still write in the era of a cut that has failed.
     pub(in crate::state) fn order_list_in(&mut self, id: VolumeId, copysets: &[CopysetId]) {
         if let Some(list) = self.list(id) {
-            let lists = self.errands(id).iter().filter(|errand| matches!(errand.order, Order::Living { .. }));
-            let left = lists.flat_map(|errand| &errand.left).chain(copysets).copied().collect();
+            let lists = self
+                .pending_orders(id)
+                .iter()
+                .filter(|pending_order| matches!(pending_order.order, Order::Living { .. }));
+            let left = lists.flat_map(|pending_order| &pending_order.left).chain(copysets).copied().collect();
             self.order_in(id, list, left);
         }
     }
@@ -114,41 +120,53 @@ impl MetaState {
     }
 
     fn order_in(&mut self, id: VolumeId, order: Order, left: BTreeSet<CopysetId>) {
-        let mut errands = self.errands(id).to_vec();
-        errands.retain(|errand| discriminant(&errand.order) != discriminant(&order));
-        errands.push(Errand { order, copysets: left.len() as u32, left });
-        errands.sort_by(|a, b| a.order.cmp(&b.order));
-        self.put_errands(id, errands);
+        let mut pending_orders = self.pending_orders(id).to_vec();
+        pending_orders.retain(|pending_order| discriminant(&pending_order.order) != discriminant(&order));
+        pending_orders.push(PendingOrder { order, copysets: left.len() as u32, left });
+        pending_orders.sort_by(|a, b| a.order.cmp(&b.order));
+        self.put_pending_orders(id, pending_orders);
     }
 
     pub(super) fn carried_out(&mut self, Done { volume, order, copysets }: &Done) {
-        let Some(errands) = self.snapshots.errands.get_mut(volume) else { return };
-        let Some(at) = errands.iter().position(|errand| errand.order == *order) else { return };
+        let Some(pending_orders) = self.snapshots.pending_orders.get_mut(volume) else { return };
+        let Some(at) = pending_orders.iter().position(|pending_order| pending_order.order == *order) else {
+            return;
+        };
         for copyset in copysets {
-            errands[at].left.remove(copyset);
-            let owes = errands.iter().any(|errand| errand.left.contains(copyset));
+            pending_orders[at].left.remove(copyset);
+            let owes = pending_orders.iter().any(|pending_order| pending_order.left.contains(copyset));
             mark(&mut self.snapshots.owed, (*copyset, *volume), owes);
         }
-        errands.retain(|errand| !errand.left.is_empty());
-        if errands.is_empty() {
-            self.snapshots.errands.remove(volume);
+        pending_orders.retain(|pending_order| !pending_order.left.is_empty());
+        if pending_orders.is_empty() {
+            self.snapshots.pending_orders.remove(volume);
         }
-        self.changed.insert(Key::Errands(*volume));
+        self.changed.insert(Key::PendingOrders(*volume));
     }
 
-    /// Replaces the errands of a volume.
-    pub(in crate::state) fn put_errands(&mut self, id: VolumeId, mut errands: Vec<Errand>) {
-        for errand in self.snapshots.errands.remove(&id).into_iter().flatten() {
-            errand.left.iter().for_each(|copyset| mark(&mut self.snapshots.owed, (*copyset, id), false));
-            self.changed.insert(Key::Errands(id));
+    /// Replaces the pending orders of a volume.
+    pub(in crate::state) fn put_pending_orders(
+        &mut self,
+        id: VolumeId,
+        mut pending_orders: Vec<PendingOrder>,
+    ) {
+        for pending_order in self.snapshots.pending_orders.remove(&id).into_iter().flatten() {
+            pending_order
+                .left
+                .iter()
+                .for_each(|copyset| mark(&mut self.snapshots.owed, (*copyset, id), false));
+            self.changed.insert(Key::PendingOrders(id));
         }
-        errands.retain(|errand| !errand.left.is_empty());
-        if !errands.is_empty() {
-            self.snapshots
-                .owed
-                .extend(errands.iter().flat_map(|errand| &errand.left).map(|copyset| (*copyset, id)));
-            self.snapshots.errands.insert(id, errands);
-            self.changed.insert(Key::Errands(id));
+        pending_orders.retain(|pending_order| !pending_order.left.is_empty());
+        if !pending_orders.is_empty() {
+            self.snapshots.owed.extend(
+                pending_orders
+                    .iter()
+                    .flat_map(|pending_order| &pending_order.left)
+                    .map(|copyset| (*copyset, id)),
+            );
+            self.snapshots.pending_orders.insert(id, pending_orders);
+            self.changed.insert(Key::PendingOrders(id));
         }
     }
 }

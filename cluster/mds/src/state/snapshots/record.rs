@@ -180,9 +180,9 @@ pub enum Order {
     },
 }
 
-/// An order that is being carried out. The row of a volume's errands has at most one of each kind, a rollback first.
+/// An order that is being carried out. The row of a volume's pending orders has at most one of each kind, a rollback first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Errand {
+pub struct PendingOrder {
     /// The order.
     pub order: Order,
     /// How many copysets got it.

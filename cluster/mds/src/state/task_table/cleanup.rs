@@ -1,9 +1,9 @@
 //! What follows from the state and the time alone: tasks, schedules and pins lose their purpose, and stores are swept each day.
 //!
-//! So the many ways in which a volume or a layer ends need not know the agenda.
+//! So the many ways in which a volume or a layer ends need not know the task table.
 
 use super::stores::NO_LAYER;
-use super::{Agenda, Pin, Row, RowId, Stage, Store, Task, Work};
+use super::{Pin, Row, RowId, Stage, Store, Task, TaskTable, Work};
 use crate::state::MetaState;
 
 pub(super) const SWEEP_EVERY_MS: u64 = 24 * 3600 * 1000;
@@ -38,7 +38,7 @@ impl MetaState {
                 Stage::Failed,
                 "the metadata was restored; `spline backup ls` shows whether the backup was finished",
             )),
-            _ if task.work.written_store().is_some_and(|store| self.agenda.is_read_only(store)) => {
+            _ if task.work.written_store().is_some_and(|store| self.task_table.is_read_only(store)) => {
                 Some((Stage::Failed, "its store has become read-only"))
             }
             _ => None,
@@ -46,7 +46,7 @@ impl MetaState {
     }
 
     fn upkeep_steps(&self, now_ms: u64) -> impl Iterator<Item = (RowId, Step)> {
-        let Agenda { open, schedules, pins, stores, .. } = &self.agenda;
+        let TaskTable { open, schedules, pins, stores, .. } = &self.task_table;
         let ends = open.iter().filter_map(|(id, task)| {
             let (stage, why) = self.moot(*id, task)?;
             Some((*id, Step::End(Task { stage, error: why.to_owned(), ..task.clone() }.into())))
@@ -75,14 +75,14 @@ impl MetaState {
                         self.add_task(work, now_ms);
                     }
                 }
-                Step::Unschedule => self.strike_from_agenda(id),
+                Step::Unschedule => self.remove_task_row(id),
                 Step::Release => self.release_pin(id),
                 Step::Sweep(Store { location, .. }) => {
                     let work = Work::Sweep { store: location.name.clone(), all_clusters: false };
-                    if self.agenda.open.values().all(|task| task.work != work) {
+                    if self.task_table.open.values().all(|task| task.work != work) {
                         self.add_task(work, now_ms);
                     }
-                    self.put_on_agenda(id, Row::Store(Store { location, swept_ms: now_ms }));
+                    self.put_task_row(id, Row::Store(Store { location, swept_ms: now_ms }));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The commands of the agenda. None is written before version 6.
+//! The commands of the task table. None is written before version 6.
 
 use super::{Address, Attempt, Backup, Findings, Location, Progress, RowId, RunResult, Work};
 use crate::state::MetaState;
@@ -9,10 +9,10 @@ use crate::state::snapshots::NewClone;
 use serde::{Deserialize, Serialize};
 use spline_types::VolumeId;
 
-/// A change of the agenda. Returns `Done` unless it says otherwise.
+/// A change of the task table. Returns `Done` unless it says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AgendaCommand {
+pub enum TaskCommand {
     /// Orders a task, unless an open one will do the same. Returns `Row`.
     Start(Work),
     /// Orders a backup, unless another call has ordered the same meanwhile. Returns `Row`.
@@ -107,7 +107,7 @@ impl Ending {
     }
 }
 
-impl AgendaCommand {
+impl TaskCommand {
     /// A short name for logs and metric labels.
     pub const fn name(&self) -> &'static str {
         match self {
@@ -125,41 +125,41 @@ impl AgendaCommand {
 }
 
 impl MetaState {
-    pub(in crate::state) fn change_agenda(&mut self, command: &AgendaCommand, now_ms: u64) -> Outcome {
+    pub(in crate::state) fn change_task_table(&mut self, command: &TaskCommand, now_ms: u64) -> Outcome {
         self.require_snapshots("this change")?;
         match command.clone() {
-            AgendaCommand::Start(work) => return self.start_task(work, now_ms).map(Answer::Row),
-            AgendaCommand::BackUp { backup, by_era, by_name, seen } => {
-                let same = self.agenda.fulfilling(&super::Wish::of(&backup, by_era, by_name), seen)?;
+            TaskCommand::Start(work) => return self.start_task(work, now_ms).map(Answer::Row),
+            TaskCommand::BackUp { backup, by_era, by_name, seen } => {
+                let same = self.task_table.fulfilling(&super::Wish::of(&backup, by_era, by_name), seen)?;
                 return same
                     .map_or_else(|| self.start_task(Work::Backup(backup), now_ms), Ok)
                     .map(Answer::Row);
             }
-            AgendaCommand::Take(attempt, worker) => self.take_task(attempt, worker)?,
-            AgendaCommand::End(attempt, progress, ending) => {
+            TaskCommand::Take(attempt, worker) => self.take_task(attempt, worker)?,
+            TaskCommand::End(attempt, progress, ending) => {
                 return Ok(self
                     .end_attempt(attempt, progress, ending, now_ms)
                     .map_or(Answer::Done, Answer::Row));
             }
-            AgendaCommand::Cancel(id) => self.cancel_task(id, now_ms)?,
-            AgendaCommand::AddStore(location) => self.add_store(location, now_ms)?,
-            AgendaCommand::RemoveStore(name) => self.remove_store(&name)?,
-            AgendaCommand::Pin(backup, user) => return self.add_pin(backup, user, now_ms).map(Answer::Row),
-            AgendaCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
-            AgendaCommand::Release(pin) => self.release_pin(pin),
-            AgendaCommand::Cleared(chore) => self.strike_from_agenda(chore),
-            AgendaCommand::Schedule(volume, store, rule) => {
+            TaskCommand::Cancel(id) => self.cancel_task(id, now_ms)?,
+            TaskCommand::AddStore(location) => self.add_store(location, now_ms)?,
+            TaskCommand::RemoveStore(name) => self.remove_store(&name)?,
+            TaskCommand::Pin(backup, user) => return self.add_pin(backup, user, now_ms).map(Answer::Row),
+            TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
+            TaskCommand::Release(pin) => self.release_pin(pin),
+            TaskCommand::Cleared(chore) => self.remove_task_row(chore),
+            TaskCommand::Schedule(volume, store, rule) => {
                 let next_ms = rule.next_after(now_ms);
                 self.set_schedule(volume, store, rule, next_ms)?;
             }
-            AgendaCommand::ScheduleFrom { volume, store, rule, next_ms } => {
+            TaskCommand::ScheduleFrom { volume, store, rule, next_ms } => {
                 self.set_schedule(volume, store, rule, next_ms)?;
             }
-            AgendaCommand::Decided(id, result) => self.end_run(id, result, now_ms),
-            AgendaCommand::Unschedule(ids) => ids.into_iter().for_each(|id| self.strike_from_agenda(id)),
-            AgendaCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
-            AgendaCommand::Pruned(id, result) => self.schedule_pruned(id, result),
-            AgendaCommand::Upkeep => self.keep_up(now_ms),
+            TaskCommand::Decided(id, result) => self.end_run(id, result, now_ms),
+            TaskCommand::Unschedule(ids) => ids.into_iter().for_each(|id| self.remove_task_row(id)),
+            TaskCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
+            TaskCommand::Pruned(id, result) => self.schedule_pruned(id, result),
+            TaskCommand::Upkeep => self.keep_up(now_ms),
         }
         Ok(Answer::Done)
     }

@@ -1,4 +1,4 @@
-//! The rows of the agenda. Their JSON form is part of the tables and of commands. Times are milliseconds since 1970.
+//! The rows of the task table. Their JSON form is part of the tables and of commands. Times are milliseconds since 1970.
 
 use crate::state::json::{id, text};
 use crate::state::schedule_rule::Rule;

@@ -3,7 +3,7 @@
 //! A row from before a restore of the metadata is **stale**: its rule may have been changed or turned off after the copy was made. So it
 //! deletes nothing from before the restore, until it is set again.
 
-use super::{Agenda, AgendaCommand, ROWS_MAX, Row, RowId, Schedule, Stage, Task, require_room};
+use super::{ROWS_MAX, Row, RowId, Schedule, Stage, Task, TaskCommand, TaskTable, require_room};
 use crate::state::json::{ids, text};
 use crate::state::refusal::Refusal;
 use crate::state::rows::Key;
@@ -50,7 +50,7 @@ impl Schedule {
     }
 }
 
-impl Agenda {
+impl TaskTable {
     /// A volume's schedule for a store, or without one for snapshots.
     pub fn schedule_of(&self, volume: VolumeId, store: Option<&str>) -> Option<(RowId, &Schedule)> {
         let mut all = self.schedules.iter().map(|(id, schedule)| (*id, schedule));
@@ -84,7 +84,7 @@ impl MetaState {
     /// The first era of which a schedule may delete snapshots and backups. Eras tell what is from before a restore even if a clock is
     /// wrong: each restore continues them at a new multiple of the gap.
     pub fn deletable_from(&self, id: RowId) -> Era {
-        let schedule = self.agenda.schedules.get(&id).filter(|_| self.is_stale_schedule(id));
+        let schedule = self.task_table.schedules.get(&id).filter(|_| self.is_stale_schedule(id));
         let era =
             schedule.and_then(|row| self.owner(row.volume)).map_or(0, |volume| volume.lineage.era.get());
         Era::new(era - era % RESTORE_GAP)
@@ -100,9 +100,9 @@ impl MetaState {
         store: Option<String>,
         rule: Rule,
         now_ms: u64,
-    ) -> Result<AgendaCommand, Refusal> {
+    ) -> Result<TaskCommand, Refusal> {
         if rule.level() <= Level::SNAPSHOTS {
-            return Ok(AgendaCommand::Schedule(volume, store, rule));
+            return Ok(TaskCommand::Schedule(volume, store, rule));
         }
         if self.format_level() < rule.level() {
             return Err(Refusal::precondition(format!(
@@ -112,25 +112,25 @@ impl MetaState {
                 rule.level()
             )));
         }
-        Ok(AgendaCommand::ScheduleFrom { next_ms: rule.next_after(now_ms), volume, store, rule })
+        Ok(TaskCommand::ScheduleFrom { next_ms: rule.next_after(now_ms), volume, store, rule })
     }
 
     /// The command that notes a run, unless the schedule is gone.
-    pub fn run_command(&self, id: RowId, error: Option<String>, now_ms: u64) -> Option<AgendaCommand> {
-        let schedule = self.agenda.schedules.get(&id)?;
+    pub fn run_command(&self, id: RowId, error: Option<String>, now_ms: u64) -> Option<TaskCommand> {
+        let schedule = self.task_table.schedules.get(&id)?;
         if self.format_level() >= Level::WORKERS {
-            return Some(AgendaCommand::Decided(
+            return Some(TaskCommand::Decided(
                 id,
                 self.judge_run(id, self.deletable_from(id), error, now_ms)?,
             ));
         }
         // With this command, older servers spare snapshots only after a failure.
         let spares = schedule.store.is_none() && self.is_stale_schedule(id);
-        Some(AgendaCommand::Ran(id, error.or_else(|| spares.then(String::new))))
+        Some(TaskCommand::Ran(id, error.or_else(|| spares.then(String::new))))
     }
 
     fn judge_run(&self, id: RowId, from: Era, error: Option<String>, now_ms: u64) -> Option<RunResult> {
-        let Schedule { volume, store, rule, .. } = self.agenda.schedules.get(&id)?;
+        let Schedule { volume, store, rule, .. } = self.task_table.schedules.get(&id)?;
         let made = (self.listed_of(*volume))
             .filter(|(id, row)| store.is_none() && error.is_none() && row.scheduled && id.era >= from)
             .map(|(id, row)| (row.created_ms, id.era));
@@ -147,14 +147,14 @@ impl MetaState {
         rule: Rule,
         next_ms: u64,
     ) -> Result<(), Refusal> {
-        store.as_ref().map(|store| self.agenda.store(store)).transpose()?;
-        match self.agenda.schedule_of(volume, store.as_deref()) {
+        store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
+        match self.task_table.schedule_of(volume, store.as_deref()) {
             Some((_, old)) if old.rule == rule => {}
             Some((id, _)) => self.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms)),
             None => {
-                require_room(self.agenda.schedules.len(), ROWS_MAX, "schedules, turn some off")?;
+                require_room(self.task_table.schedules.len(), ROWS_MAX, "schedules, turn some off")?;
                 let (error, prune_error) = Default::default();
-                self.add_to_agenda(Row::Schedule(Schedule {
+                self.add_task_row(Row::Schedule(Schedule {
                     volume,
                     store,
                     rule,
@@ -171,7 +171,7 @@ impl MetaState {
 
     /// Judges a run as servers before level 4 do. They have only rules in UTC.
     pub(super) fn schedule_ran(&mut self, id: RowId, error: Option<String>, now_ms: u64) {
-        if self.agenda.schedules.get(&id).is_some_and(|row| row.rule.level() <= Level::SNAPSHOTS)
+        if self.task_table.schedules.get(&id).is_some_and(|row| row.rule.level() <= Level::SNAPSHOTS)
             && let Some(result) = self.judge_run(id, Era::new(0), error, now_ms)
         {
             self.end_run(id, result, now_ms);
@@ -180,7 +180,7 @@ impl MetaState {
 
     pub(super) fn end_run(&mut self, id: RowId, result: RunResult, now_ms: u64) {
         // The rule may have changed, or a snapshot been renamed, since the leader has decided.
-        let schedule = self.agenda.schedules.get(&id).filter(|row| row.rule == result.rule);
+        let schedule = self.task_table.schedules.get(&id).filter(|row| row.rule == result.rule);
         let Some(volume) = schedule.map(|row| row.volume) else { return };
         for snapshot in result.expired.into_iter().map(|era| SnapshotId { volume, era }) {
             if self.snapshot(snapshot).is_some_and(|row| row.scheduled) && !self.may_be_lost_layer(snapshot) {
@@ -202,7 +202,7 @@ impl MetaState {
     /// Notes how a scheduled backup has ended. Only one that is done lets older ones expire.
     pub(super) fn tell_schedule(&mut self, id: RowId, task: &Task) {
         if let Some(backup) = task.work.backup().filter(|backup| backup.scheduled)
-            && let Some((schedule, _)) = self.agenda.schedule_of(backup.address.volume, task.work.store())
+            && let Some((schedule, _)) = self.task_table.schedule_of(backup.address.volume, task.work.store())
         {
             self.change_schedule(schedule, |schedule| match task.stage {
                 Stage::Done => (schedule.unpruned, schedule.error) = (Some(id), String::new()),
@@ -220,7 +220,7 @@ impl MetaState {
     }
 
     fn change_schedule(&mut self, id: RowId, change: impl FnOnce(&mut Schedule)) {
-        self.agenda.schedules.entry(id).and_modify(change);
-        self.changed.insert(Key::Agenda(id));
+        self.task_table.schedules.entry(id).and_modify(change);
+        self.changed.insert(Key::TaskTable(id));
     }
 }

@@ -1,6 +1,6 @@
 //! Backup stores, and the pins of restored volumes. A pin's row lives as long as anything reads through to its backup.
 
-use super::{Address, Agenda, Chore, Location, Pin, ROWS_MAX, Row, RowId, Store, Work, require_room};
+use super::{Address, Chore, Location, Pin, ROWS_MAX, Row, RowId, Store, TaskTable, Work, require_room};
 use crate::state::MetaState;
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
@@ -28,7 +28,7 @@ impl Location {
     }
 }
 
-impl Agenda {
+impl TaskTable {
     /// All stores.
     pub fn stores(&self) -> impl Iterator<Item = &Store> {
         self.stores.values()
@@ -93,7 +93,7 @@ impl MetaState {
     /// Finds the store on which work depends. A flatten depends on that of the backup below its volume.
     pub fn store_finder<'a>(&'a self) -> impl Fn(&'a Work) -> Option<&'a str> {
         let stores: BTreeMap<_, _> =
-            self.agenda.pins.values().map(|pin| (pin.layer, pin.backup.store.as_str())).collect();
+            self.task_table.pins.values().map(|pin| (pin.layer, pin.backup.store.as_str())).collect();
         move |work| match work {
             Work::Flatten(id) => {
                 self.layers(self.volume(*id)?).find_map(|layer| stores.get(&layer.id.volume).copied())
@@ -103,9 +103,9 @@ impl MetaState {
     }
 
     pub(super) fn add_store(&mut self, location: Location, now_ms: u64) -> Result<(), Refusal> {
-        if !self.agenda.has_store(&location)? {
-            require_room(self.agenda.stores.len(), STORES_MAX, "backup stores, remove one")?;
-            self.add_to_agenda(Row::Store(Store { location, swept_ms: now_ms }));
+        if !self.task_table.has_store(&location)? {
+            require_room(self.task_table.stores.len(), STORES_MAX, "backup stores, remove one")?;
+            self.add_task_row(Row::Store(Store { location, swept_ms: now_ms }));
         } else if self.format_level() >= Level::WORKERS {
             self.renew_store(&location);
         }
@@ -114,13 +114,15 @@ impl MetaState {
 
     /// A known store has passed its test, perhaps with another disk.
     fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
-        for (id, store) in self.agenda.stores.iter_mut().filter(|(_, store)| store.location.name == *name) {
+        for (id, store) in self.task_table.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
+        {
             store.location.read_only = *read_only;
-            self.changed.insert(Key::Agenda(*id));
+            self.changed.insert(Key::TaskTable(*id));
         }
-        for (id, task) in self.agenda.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name)) {
+        for (id, task) in self.task_table.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name))
+        {
             task.retry_ms = 0;
-            self.changed.insert(Key::Agenda(*id));
+            self.changed.insert(Key::TaskTable(*id));
         }
     }
 
@@ -129,22 +131,25 @@ impl MetaState {
             return Err(Refusal::in_use(format!("the backup store is in use by {user}: store={name}")));
         }
         let stores =
-            self.agenda.stores.iter().filter(|(_, store)| store.location.name == name).map(|(id, _)| *id);
+            self.task_table.stores.iter().filter(|(_, store)| store.location.name == name).map(|(id, _)| *id);
         let chores =
-            self.agenda.chores.iter().filter(|(_, chore)| chore.backup.store == name).map(|(id, _)| *id);
-        Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.strike_from_agenda(id));
-        for (id, task) in
-            self.agenda.ended.iter_mut().filter(|(_, task)| task.alarms && task.work.store() == Some(name))
+            self.task_table.chores.iter().filter(|(_, chore)| chore.backup.store == name).map(|(id, _)| *id);
+        Vec::from_iter(stores.chain(chores)).into_iter().for_each(|id| self.remove_task_row(id));
+        for (id, task) in self
+            .task_table
+            .ended
+            .iter_mut()
+            .filter(|(_, task)| task.alarms && task.work.store() == Some(name))
         {
             task.alarms = task.findings.mismatch;
-            self.changed.insert(Key::Agenda(*id));
+            self.changed.insert(Key::TaskTable(*id));
         }
         Ok(())
     }
 
     /// What uses a store, each with the remedy.
     fn store_users(&self, name: &str) -> impl Iterator<Item = String> {
-        let Agenda { open, schedules, pins, .. } = &self.agenda;
+        let TaskTable { open, schedules, pins, .. } = &self.task_table;
         let pins =
             pins.values().filter(move |pin| pin.backup.store == name).map(|pin| match self.user_of(pin) {
                 Some(user) if user.lineage.layered => {
@@ -165,10 +170,10 @@ impl MetaState {
     }
 
     pub(super) fn add_pin(&mut self, backup: Address, user: String, now_ms: u64) -> Result<RowId, Refusal> {
-        self.agenda.store(&backup.store)?;
-        let count = self.agenda.pins.len() + self.agenda.chores.len();
+        self.task_table.store(&backup.store)?;
+        let count = self.task_table.pins.len() + self.task_table.chores.len();
         require_room(count, ROWS_MAX, "volumes that read from backups, flatten some")?;
-        Ok(self.add_to_agenda(Row::Pin(Pin { backup, user, created_ms: now_ms, layer: NO_LAYER })))
+        Ok(self.add_task_row(Row::Pin(Pin { backup, user, created_ms: now_ms, layer: NO_LAYER })))
     }
 
     pub(super) fn restore_volume(
@@ -177,7 +182,7 @@ impl MetaState {
         mut clone: NewClone,
         lazy: bool,
     ) -> Result<(), Refusal> {
-        let Some(pin) = self.agenda.pins.get(&id).filter(|pin| pin.layer == NO_LAYER).cloned() else {
+        let Some(pin) = self.task_table.pins.get(&id).filter(|pin| pin.layer == NO_LAYER).cloned() else {
             return Err(Refusal::conflict(format!(
                 "the restore took too long, try again: name={}",
                 clone.name
@@ -185,7 +190,7 @@ impl MetaState {
         };
         clone.layer.id = self.backup_layer_id();
         let volume = self.create_clone(&clone)?;
-        self.put_on_agenda(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
+        self.put_task_row(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
         if !lazy {
             self.add_task(Work::Flatten(volume), clone.now_ms);
         }
@@ -193,11 +198,11 @@ impl MetaState {
     }
 
     pub(super) fn release_pin(&mut self, id: RowId) {
-        match self.agenda.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
+        match self.task_table.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
             // A volume that the restored copy does not know may need it.
-            Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => self.strike_from_agenda(id),
+            Some(pin) if pin.layer == NO_LAYER && id <= self.agenda_floor() => self.remove_task_row(id),
             Some(Pin { backup, user, .. }) => {
-                self.put_on_agenda(id, Row::Chore(Chore { backup, pin: Some(user) }))
+                self.put_task_row(id, Row::Chore(Chore { backup, pin: Some(user) }))
             }
             None => {}
         }

@@ -1,7 +1,7 @@
 //! The life of a task: ordered, taken, tried again, ended, remembered. Only the newest attempt can end it.
 
 use super::{
-    Agenda, Attempt, Backup, Chore, Ending, Findings, Progress, ROWS_MAX, Row, RowId, Stage, Task, Work,
+    Attempt, Backup, Chore, Ending, Findings, Progress, ROWS_MAX, Row, RowId, Stage, Task, TaskTable, Work,
     require_room,
 };
 use crate::state::MetaState;
@@ -58,7 +58,7 @@ impl<'a> Wish<'a> {
     }
 }
 
-impl Agenda {
+impl TaskTable {
     /// The task that makes the wished backup, or has made it and is newer than `seen`.
     pub fn fulfilling(&self, wish: &Wish, seen: RowId) -> Result<Option<RowId>, Refusal> {
         let done = self.ended.iter().filter(|(id, task)| **id > seen && task.stage == Stage::Done);
@@ -114,7 +114,7 @@ impl MetaState {
             ..FAILURES_LAST => (false, !matches!(task.work, Work::Flatten(_)), 0),
             _ => (true, true, task.retry_ms),
         };
-        (self.agenda.open.iter())
+        (self.task_table.open.iter())
             .filter(|(id, task)| lanes.insert(task.work.lane()) && !pauses(task) && self.may_take(**id, task))
             .filter(|(_, task)| fits(&task.work))
             .min_by_key(|(_, task)| rank(task))
@@ -143,19 +143,19 @@ impl MetaState {
     }
 
     pub(super) fn start_task(&mut self, work: Work, now_ms: u64) -> Result<RowId, Refusal> {
-        work.store().map(|store| self.agenda.store(store)).transpose()?;
-        work.written_store().map(|store| self.agenda.store(store)?.require_writable()).transpose()?;
+        work.store().map(|store| self.task_table.store(store)).transpose()?;
+        work.written_store().map(|store| self.task_table.store(store)?.require_writable()).transpose()?;
         work.backup().map(|backup| self.ready(backup.snapshot())).transpose()?;
         // A sweep or check that has begun may have passed what the caller means.
         let will_do = |task: &Task| {
             task.work == work && (task.stage == Stage::Waiting || matches!(work, Work::Flatten(_)))
         };
-        if let Some((id, task)) = self.agenda.open.iter_mut().find(|(_, task)| will_do(task)) {
+        if let Some((id, task)) = self.task_table.open.iter_mut().find(|(_, task)| will_do(task)) {
             task.retry_ms = 0;
-            self.changed.insert(Key::Agenda(*id));
+            self.changed.insert(Key::TaskTable(*id));
             return Ok(*id);
         }
-        let count = self.agenda.open.len() + self.agenda.chores.len();
+        let count = self.task_table.open.len() + self.task_table.chores.len();
         require_room(count, ROWS_MAX, "unfinished tasks, check that workers run and reach their stores")?;
         Ok(self.add_task(work, now_ms))
     }
@@ -169,7 +169,7 @@ impl MetaState {
             Work::Verify { only: Some(backup), .. } => backup.id.clone(),
             Work::Sweep { store, .. } | Work::Verify { store, .. } => store.clone(),
         };
-        self.add_to_agenda(Row::Task(Box::new(Task {
+        self.add_task_row(Row::Task(Box::new(Task {
             work,
             target,
             stage: Stage::Waiting,
@@ -195,9 +195,9 @@ impl MetaState {
 
     /// Makes a volume's flatten begin anew, because a rollback takes away what it has filled.
     pub(in crate::state) fn void_flatten(&mut self, volume: VolumeId) {
-        if let Some(id) = self.agenda.flatten_of(volume) {
-            self.agenda.open.entry(id).and_modify(|task| task.stage = Stage::Waiting);
-            self.changed.insert(Key::Agenda(id));
+        if let Some(id) = self.task_table.flatten_of(volume) {
+            self.task_table.open.entry(id).and_modify(|task| task.stage = Stage::Waiting);
+            self.changed.insert(Key::TaskTable(id));
         }
     }
 
@@ -206,11 +206,14 @@ impl MetaState {
         Attempt { task: id, number }: Attempt,
         worker: String,
     ) -> Result<(), Refusal> {
-        let task =
-            self.agenda.open.get(&id).filter(|task| task.attempt + 1 == number && self.may_take(id, task));
+        let task = self
+            .task_table
+            .open
+            .get(&id)
+            .filter(|task| task.attempt + 1 == number && self.may_take(id, task));
         let task =
             task.cloned().ok_or_else(|| Refusal::conflict(format!("the task is not free: task={id}")))?;
-        self.put_on_agenda(
+        self.put_task_row(
             id,
             Row::Task(Box::new(Task { stage: Stage::Running, attempt: number, worker, ..task })),
         );
@@ -224,7 +227,8 @@ impl MetaState {
         ending: Ending,
         now_ms: u64,
     ) -> Option<RowId> {
-        let task = self.agenda.attempted(attempt).filter(|task| self.moot(attempt.task, task).is_none())?;
+        let task =
+            self.task_table.attempted(attempt).filter(|task| self.moot(attempt.task, task).is_none())?;
         let mut task = Task { stage: Stage::Waiting, progress, ..task.clone() };
         task.failures += u32::from(!matches!(ending, Ending::Done(_) | Ending::Left));
         match ending {
@@ -242,17 +246,17 @@ impl MetaState {
             task.stage = Stage::Failed;
         }
         match task.stage {
-            Stage::Waiting => self.put_on_agenda(attempt.task, Row::Task(task.into())),
+            Stage::Waiting => self.put_task_row(attempt.task, Row::Task(task.into())),
             _ => self.end_task(attempt.task, task, now_ms),
         }
         Some(attempt.task)
     }
 
     pub(super) fn cancel_task(&mut self, id: RowId, now_ms: u64) -> Result<(), Refusal> {
-        let task = self.agenda.task(id)?.clone();
-        match self.agenda.open.contains_key(&id) {
+        let task = self.task_table.task(id)?.clone();
+        match self.task_table.open.contains_key(&id) {
             true => self.end_task(id, Task { stage: Stage::Cancelled, ..task }, now_ms),
-            false => self.put_on_agenda(id, Row::Task(Box::new(Task { alarms: false, ..task }))),
+            false => self.put_task_row(id, Row::Task(Box::new(Task { alarms: false, ..task }))),
         }
         Ok(())
     }
@@ -265,32 +269,32 @@ impl MetaState {
             (Work::Backup(backup), Stage::Failed | Stage::Cancelled)
                 if task.attempt > 0 && id > self.agenda_floor() =>
             {
-                self.add_to_agenda(Row::Chore(Chore { backup: backup.address.clone(), pin: None }));
+                self.add_task_row(Row::Chore(Chore { backup: backup.address.clone(), pin: None }));
             }
             _ => {}
         }
         self.tell_schedule(id, &task);
-        for (id, earlier) in &mut self.agenda.ended {
+        for (id, earlier) in &mut self.task_table.ended {
             if earlier.alarms && supersedes(&task, earlier, &self.counters.cluster) {
                 earlier.alarms = false;
-                self.changed.insert(Key::Agenda(*id));
+                self.changed.insert(Key::TaskTable(*id));
             }
         }
         self.trim_history();
         task.ended_ms = now_ms;
         task.alarms = task.stage == Stage::Failed || task.findings.are_bad();
-        self.put_on_agenda(id, Row::Task(task.into()));
+        self.put_task_row(id, Row::Task(task.into()));
     }
 
     /// Makes room for one more. Alarms stay, unless they fill half of the history.
     fn trim_history(&mut self) {
-        let ended = &self.agenda.ended;
+        let ended = &self.task_table.ended;
         if ended.len() >= HISTORY_MAX {
             let spares_alarms = ended.values().filter(|task| task.alarms).count() < HISTORY_MAX / 2;
             if let Some((id, _)) =
                 ended.iter().min_by_key(|(_, task)| (spares_alarms && task.alarms, task.ended_ms))
             {
-                self.strike_from_agenda(*id);
+                self.remove_task_row(*id);
             }
         }
     }

@@ -1,6 +1,6 @@
-//! The rules of the agenda. Every command goes through its encoding, and the rows that it marks must rebuild the state.
+//! The rules of the task table. Every command goes through its encoding, and the rows that it marks must rebuild the state.
 
-use super::AgendaCommand::*;
+use super::TaskCommand::*;
 use super::cleanup::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::tasks::{FAILURES_MAX, HISTORY_MAX};
 use super::*;
@@ -41,11 +41,11 @@ fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
     }
 }
 
-fn restore(pin: RowId, name: &str) -> AgendaCommand {
+fn restore(pin: RowId, name: &str) -> TaskCommand {
     Restore { pin, clone: clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0)), lazy: true }
 }
 
-fn sweep() -> AgendaCommand {
+fn sweep() -> TaskCommand {
     Start(Work::Sweep { store: "s".into(), all_clusters: false })
 }
 
@@ -83,21 +83,21 @@ impl Lab {
         let outcome = self.state.apply(&Command::decode(&command.encode(Level::SNAPSHOTS)).unwrap());
         self.table.extend(self.state.take_changed().into_iter().map(|key| (key, self.state.row(key))));
         let rows = || self.table.iter().filter_map(|(key, row)| Some((*key, row.clone()?)));
-        assert_eq!(MetaState::from_rows(rows()).unwrap().agenda, self.state.agenda);
+        assert_eq!(MetaState::from_rows(rows()).unwrap().task_table, self.state.task_table);
         assert_eq!(self.state.keys().count(), rows().count());
         assert!(outcome.is_ok() || before == self.state, "a refusal changes nothing");
         outcome
     }
 
-    fn log(&mut self, change: AgendaCommand) -> RowId {
-        match self.apply(Command::Agenda(change.into(), self.now)).unwrap() {
+    fn log(&mut self, change: TaskCommand) -> RowId {
+        match self.apply(Command::TaskTable(change.into(), self.now)).unwrap() {
             Answer::Row(id) => id,
             _ => COUNTER,
         }
     }
 
-    fn refuses(&mut self, change: AgendaCommand, words: &str) {
-        let refusal = self.apply(Command::Agenda(change.into(), self.now)).unwrap_err();
+    fn refuses(&mut self, change: TaskCommand, words: &str) {
+        let refusal = self.apply(Command::TaskTable(change.into(), self.now)).unwrap_err();
         assert!(refusal.message.contains(words), "{refusal}");
     }
 
@@ -136,7 +136,7 @@ impl Lab {
 
     fn schedule(&mut self, store: Option<&str>) -> RowId {
         self.log(Schedule(VOLUME, store.map(Into::into), "every 1h keep 1".parse().unwrap()));
-        self.state.agenda.schedule_of(VOLUME, store).unwrap().0
+        self.state.task_table.schedule_of(VOLUME, store).unwrap().0
     }
 
     fn take(&mut self) -> Attempt {
@@ -147,7 +147,7 @@ impl Lab {
 
     fn end(&mut self, attempt: Attempt, ending: Ending) -> Stage {
         self.log(End(attempt, Progress::default(), ending));
-        self.state.agenda.task(attempt.task).unwrap().stage
+        self.state.task_table.task(attempt.task).unwrap().stage
     }
 
     fn work(&mut self, ending: Ending) -> Stage {
@@ -159,7 +159,13 @@ impl Lab {
     fn chores(&mut self) -> Vec<String> {
         self.change(SnapshotCommand::Bury(self.state.loose().collect()));
         self.log(Upkeep);
-        self.state.agenda.chores.values().cloned().map(|chore| chore.pin.unwrap_or(chore.backup.id)).collect()
+        self.state
+            .task_table
+            .chores
+            .values()
+            .cloned()
+            .map(|chore| chore.pin.unwrap_or(chore.backup.id))
+            .collect()
     }
 
     fn warnings(&self, lacks_worker: bool) -> String {
@@ -180,7 +186,7 @@ fn a_rollback_voids_the_attempt_and_the_pin_goes_with_the_last_snapshot() {
     lab.change(SnapshotCommand::RollBack(snapshot, lab.state.volume(VOLUME).unwrap().epoch));
     assert_eq!(lab.end(first, done()), Stage::Waiting);
     assert_eq!(lab.state.next_attempt(lab.now), None, "its fills might be rolled back");
-    let order = lab.state.errands(VOLUME)[0].order.clone();
+    let order = lab.state.pending_orders(VOLUME)[0].order.clone();
     lab.change(SnapshotCommand::Done(vec![Done { volume: VOLUME, order, copysets: vec![SET] }]));
     let second = lab.take();
     assert_eq!([lab.end(first, done()), lab.end(second, done())], [Stage::Running, Stage::Done]);
@@ -201,8 +207,8 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
     assert_eq!(attempt.task, flatten, "it goes first");
     lab.change(SnapshotCommand::DeleteVolume(VOLUME, lab.state.volume(VOLUME).unwrap().epoch, Fate::Delete));
     lab.end(attempt, Ending::Failed("fenced".into()));
-    assert!(lab.chores().is_empty() && lab.state.agenda.schedules.is_empty());
-    assert_eq!(lab.state.agenda.ended[&flatten].stage, Stage::Cancelled);
+    assert!(lab.chores().is_empty() && lab.state.task_table.schedules.is_empty());
+    assert_eq!(lab.state.task_table.ended[&flatten].stage, Stage::Cancelled);
     assert_eq!(lab.work(done()), Stage::Done);
     assert_eq!(lab.chores(), ["me"]);
     assert_eq!(lab.warnings(true), "");
@@ -211,7 +217,7 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
 #[test]
 fn a_restore_that_was_broken_off_loses_its_pin_and_can_not_go_on() {
     let mut lab = Lab::new();
-    lab.log(Release(lab.state.agenda.last()));
+    lab.log(Release(lab.state.task_table.last()));
     let pin = lab.log(Pin(address("old"), "late".into()));
     lab.refuses(restore(pin, "v"), "exists");
     assert!(lab.chores().is_empty());
@@ -228,7 +234,7 @@ fn the_fourth_layer_orders_a_flatten() {
         let made = lab.change(SnapshotCommand::Clone(clone(&format!("v{layers}"), Source::Snapshot(id), id)));
         let Answer::Volume(made) = made else { panic!("{made:?}") };
         top = made;
-        assert_eq!(lab.state.agenda.flatten_of(top).is_some(), layers == 4);
+        assert_eq!(lab.state.task_table.flatten_of(top).is_some(), layers == 4);
     }
 }
 
@@ -240,17 +246,20 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
     for _ in 1..FAILURES_MAX {
         assert_eq!(lab.work(Ending::Hindered("away".into())), Stage::Waiting);
         assert_eq!(lab.state.next_attempt(lab.now), None, "it pauses, and the next one waits behind it");
-        lab.now = lab.state.agenda.open[&first].retry_ms;
+        lab.now = lab.state.task_table.open[&first].retry_ms;
     }
     assert_eq!((lab.now / 60_000, lab.warnings(false).as_str()), (58, "task_failed"));
     assert_eq!(lab.work(Ending::Silent), Stage::Failed);
     assert_eq!(lab.chores(), ["1"]);
     assert_eq!(lab.warnings(false), "task_failed schedule_failed");
-    assert_eq!((lab.state.agenda.schedules[&schedule].unpruned, lab.state.agenda.due(HOUR)), (None, vec![]));
+    assert_eq!(
+        (lab.state.task_table.schedules[&schedule].unpruned, lab.state.task_table.due(HOUR)),
+        (None, vec![])
+    );
     lab.work(done());
     lab.log(Pruned(schedule, Ok(first)));
     assert_eq!(
-        (lab.state.agenda.schedules[&schedule].unpruned, lab.state.agenda.due(HOUR)),
+        (lab.state.task_table.schedules[&schedule].unpruned, lab.state.task_table.due(HOUR)),
         (Some(second), vec![schedule])
     );
     assert_eq!(lab.warnings(false), "");
@@ -259,7 +268,7 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
 #[test]
 fn calls_that_pass_each_other_order_one_backup() {
     let mut lab = Lab::new();
-    let (seen, first, backup) = (lab.state.agenda.last(), lab.back_up("1"), lab.backup("2"));
+    let (seen, first, backup) = (lab.state.task_table.last(), lab.back_up("1"), lab.backup("2"));
     let again = |by_era, seen| BackUp { backup: backup.clone(), by_era, by_name: true, seen };
     lab.refuses(again(true, seen), "another snapshot has this name");
     lab.work(done());
@@ -294,11 +303,14 @@ fn the_history_is_bounded_and_keeps_alarms() {
     let failed = lab.back_up("1");
     lab.work(Ending::Failed("no".into()));
     for now in 0..HISTORY_MAX as u64 + 2 {
-        lab.state.change_agenda(&sweep(), 2 + now).unwrap();
-        lab.state.change_agenda(&Cancel(lab.state.agenda.last()), 2 + now).unwrap();
+        lab.state.change_task_table(&sweep(), 2 + now).unwrap();
+        lab.state.change_task_table(&Cancel(lab.state.task_table.last()), 2 + now).unwrap();
     }
-    let agenda = &lab.state.agenda;
-    assert!(agenda.ended.len() == HISTORY_MAX && agenda.task(failed).and(agenda.task(agenda.last())).is_ok());
+    let task_table = &lab.state.task_table;
+    assert!(
+        task_table.ended.len() == HISTORY_MAX
+            && task_table.task(failed).and(task_table.task(task_table.last())).is_ok()
+    );
 }
 
 #[test]
@@ -310,10 +322,10 @@ fn only_a_run_that_succeeds_deletes_snapshots_and_only_its_own() {
     lab.now = 9 * HOUR;
     lab.log(Ran(schedule, Some("full".into())));
     assert_eq!((lab.state.listed_of(VOLUME).count(), lab.warnings(false).as_str()), (4, "schedule_failed"));
-    assert_eq!(lab.state.agenda.due(lab.now + 60_000), [schedule]);
+    assert_eq!(lab.state.task_table.due(lab.now + 60_000), [schedule]);
     lab.log(Ran(schedule, None));
     assert_eq!(Vec::from_iter(lab.state.listed_of(VOLUME).map(|(id, _)| id)), [manual, renamed, newest]);
-    let due = [HOUR, 9 * HOUR - 1, 10 * HOUR - 1, 10 * HOUR].map(|now| lab.state.agenda.due(now).len());
+    let due = [HOUR, 9 * HOUR - 1, 10 * HOUR - 1, 10 * HOUR].map(|now| lab.state.task_table.due(now).len());
     assert_eq!((due, lab.warnings(false).as_str()), ([1, 0, 0, 1], ""));
 }
 
@@ -329,7 +341,7 @@ fn restored_metadata_trusts_no_old_attempt_and_removes_nothing_from_the_store() 
     assert_eq!(lab.end(flatten, done()), Stage::Running);
     assert!(lab.chores().is_empty());
     assert_eq!(lab.end(backup, done()), Stage::Failed);
-    assert!(lab.state.agenda.flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
+    assert!(lab.state.task_table.flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
 }
 
 fn store(name: &str, read_only: bool) -> Location {
@@ -366,7 +378,10 @@ fn a_store_that_is_added_again_ends_pauses_and_may_become_read_only() {
     lab.log(AddStore(store("s", true)));
     lab.now += SWEEP_EVERY_MS;
     lab.log(Upkeep);
-    assert!(lab.state.agenda.open.is_empty() && lab.state.agenda.ended[&backup].error.contains("read-only"));
+    assert!(
+        lab.state.task_table.open.is_empty()
+            && lab.state.task_table.ended[&backup].error.contains("read-only")
+    );
     lab.refuses(sweep(), "read-only");
     lab.log(Start(Work::Verify { store: "s".into(), only: None, percent: 5 }));
     lab.log(AddStore(store("s", false)));
@@ -396,7 +411,7 @@ fn the_fields_of_format_7_keep_their_bytes() {
             r#""hurt":[],"archived_objects":2}"#,
         ),
     ] {
-        let written = String::from_utf8(Command::Agenda(change.into(), 9).encode(Level::WORKERS)).unwrap();
+        let written = String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
         assert!(written.starts_with(r#"{"v":7,"#) && written.contains(golden), "{written}");
     }
 }
@@ -432,8 +447,8 @@ fn rows_and_commands_keep_their_bytes() {
         Pruned(id, Ok(id)),
         Upkeep,
     ];
-    let commands = commands.map(|change| Command::Agenda(change.into(), 9).encode(Level::SNAPSHOTS));
-    let rows = lab.state.agenda.keys().filter_map(|key| lab.state.row(key));
+    let commands = commands.map(|change| Command::TaskTable(change.into(), 9).encode(Level::SNAPSHOTS));
+    let rows = lab.state.task_table.keys().filter_map(|key| lab.state.row(key));
     let written: String = rows.chain(commands).map(|line| String::from_utf8(line).unwrap() + "\n").collect();
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/agenda/format6.jsonl");
     assert!(std::fs::read_to_string(golden).unwrap() == written, "this needs a new version:\n{written}");

@@ -2,7 +2,7 @@
 //!
 //! Part of the event loop; replaces the listeners. Must not know: how the kernel is told.
 
-use super::{EventLoop, KEEPER};
+use super::{EventLoop, SUPERVISOR};
 use crate::config::Kind;
 use crate::frontend::device::Ask;
 use crate::frontend::device::attachment::Answered;
@@ -49,21 +49,22 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Takes the keeper's answer.
-    pub(super) fn keeper_ready(&mut self) -> anyhow::Result<()> {
+    /// Takes the supervisor's answer.
+    pub(super) fn supervisor_ready(&mut self) -> anyhow::Result<()> {
         let Some(attachment) = &mut self.attachment else { return Ok(()) };
         match attachment.answered(self.volume.now) {
             Ok(Answered::Attached) => {
                 let device = attachment.device.to_string();
-                // The status names the keeper. If only this process were ended, the keeper would start it again.
-                let keeper = rustix::process::getppid().map_or(0, |keeper| keeper.as_raw_nonzero().get());
-                self.publish(Kind::Device, keeper.unsigned_abs(), vec![device])?;
+                // The status names the supervisor. If only this process were ended, the supervisor would start it again.
+                let supervisor =
+                    rustix::process::getppid().map_or(0, |supervisor| supervisor.as_raw_nonzero().get());
+                self.publish(Kind::Device, supervisor.unsigned_abs(), vec![device])?;
             }
             Ok(Answered::Refused(why)) => anyhow::bail!(why),
             Ok(Answered::Nothing) => {}
             Err(error) => {
-                tracing::error!(%error, "the device's keeper has ended, map the volume again before its size changes");
-                self.poller.modify(attachment.keeper(), KEEPER, EventFlags::empty())?;
+                tracing::error!(%error, "the device's supervisor has ended, map the volume again before its size changes");
+                self.poller.modify(attachment.supervisor(), SUPERVISOR, EventFlags::empty())?;
             }
         }
         if self.attachment.as_ref().is_some_and(|attachment| attachment.ends && !attachment.is_resizing()) {

@@ -2,7 +2,7 @@
 //!
 //! Owned by `control`. Must not know: the listener, other front-ends.
 
-use super::worker_pool::Crew;
+use super::worker_pool::WorkerPool;
 use crate::backend::export::Export;
 use crate::frontend::vhost::connection::{Closed, Connection, Received};
 use crate::frontend::vhost::device::{Device, Refusal, Shape};
@@ -69,8 +69,8 @@ impl Front {
     }
 
     /// Whether the next message may be handled. Each message must be carried out and replied to before the next.
-    pub fn reads(&self, crew: &Crew) -> bool {
-        crew.has_obeyed() && self.reply.is_none() && !self.device.holds_up_migration()
+    pub fn reads(&self, worker_pool: &WorkerPool) -> bool {
+        worker_pool.has_obeyed() && self.reply.is_none() && !self.device.holds_up_migration()
     }
 
     /// The events that epoll must watch for, if they have changed since the last call. They always include the end of the connection.
@@ -96,13 +96,13 @@ impl Front {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn step(&mut self, crew: &mut Crew, ending: bool) -> Result<Step, Ended> {
-        self.send(crew)?;
-        if ending || !self.reads(crew) {
+    pub fn step(&mut self, worker_pool: &mut WorkerPool, ending: bool) -> Result<Step, Ended> {
+        self.send(worker_pool)?;
+        if ending || !self.reads(worker_pool) {
             return Ok(Step::Idle);
         }
         match self.connection.receive()? {
-            Some(received) => self.take(received, crew),
+            Some(received) => self.take(received, worker_pool),
             None => Ok(Step::Idle),
         }
     }
@@ -111,8 +111,8 @@ impl Front {
     ///
     /// # Errors
     /// The connection must be closed.
-    pub fn send(&mut self, crew: &Crew) -> Result<(), Ended> {
-        let obeyed = crew.has_obeyed() && (!self.after_abandon || crew.has_abandoned());
+    pub fn send(&mut self, worker_pool: &WorkerPool) -> Result<(), Ended> {
+        let obeyed = worker_pool.has_obeyed() && (!self.after_abandon || worker_pool.has_abandoned());
         if obeyed && let Some(reply) = self.reply.take() {
             self.after_abandon = false;
             self.connection.reply(reply);
@@ -120,7 +120,7 @@ impl Front {
         Ok(self.connection.flush()?)
     }
 
-    fn take(&mut self, received: Received, crew: &mut Crew) -> Result<Step, Ended> {
+    fn take(&mut self, received: Received, worker_pool: &mut WorkerPool) -> Result<Step, Ended> {
         let Received { header, payload, fds } = received;
         let request = match Request::decode(&header, &payload, fds) {
             Ok(request) => request,
@@ -134,7 +134,7 @@ impl Front {
         let turn = self.device.message(&header, request)?;
         self.after_abandon = turn.orders.iter().any(|order| matches!(order, Order::Abandon));
         self.hold(turn.reply);
-        crew.order(turn.orders);
+        worker_pool.order(turn.orders);
         self.catch_up();
         Ok(turn.refused.map_or(Step::Message, |refusal| Step::Refused(refusal.to_string())))
     }

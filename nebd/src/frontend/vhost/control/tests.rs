@@ -72,7 +72,7 @@ impl Rig {
                 threads: workers as u16,
                 serial: Some("serial".into()),
             },
-            doors: VhostDoors {
+            resources: VhostResources {
                 listener: Listener::unix(&path).expect("binds"),
                 status: StatusFile::claim(dir.path(), Kind::Vhost, "disk0").expect("claims"),
                 takeover: None,
@@ -129,7 +129,7 @@ impl Rig {
 
     /// The next orders of a worker.
     fn told(&self, worker: usize) -> Vec<Order> {
-        assert!(is_readable(self.orders[worker].bell(), PATIENCE), "worker {worker} is told nothing");
+        assert!(is_readable(self.orders[worker].doorbell(), PATIENCE), "worker {worker} is told nothing");
         self.orders[worker].take().into()
     }
 
@@ -149,7 +149,7 @@ impl Rig {
     }
 
     fn is_told_nothing(&self, worker: usize) -> bool {
-        !is_readable(self.orders[worker].bell(), GLANCE)
+        !is_readable(self.orders[worker].doorbell(), GLANCE)
     }
 
     fn connect(&self) -> FrontEnd {

@@ -30,13 +30,13 @@ struct Member {
 
 /// All workers of an export.
 #[derive(Debug)]
-pub struct Crew {
+pub struct WorkerPool {
     members: Vec<Member>,
     /// The hello with which the first worker opened the volume. Names the volume by its identity once that is known.
     hello: Hello,
 }
 
-impl Crew {
+impl WorkerPool {
     /// Queue `i` belongs to worker `i % workers`. The first worker was already told to open the volume with `hello`.
     pub fn new(workers: Vec<Arc<Mailbox<Order>>>, hello: Hello) -> Self {
         let members = workers.into_iter().enumerate().map(|(number, orders)| Member {
@@ -74,7 +74,7 @@ impl Crew {
                     member.stops.insert(queue);
                     member.orders.put(order);
                 }
-                Order::Bell { queue, .. } | Order::Enable { queue, .. } => {
+                Order::Doorbell { queue, .. } | Order::Enable { queue, .. } => {
                     self.members[usize::from(queue) % workers].tell(order);
                 }
                 Order::Memory { memory, rings } => {
@@ -171,10 +171,10 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::vhost::order::Bell;
+    use crate::frontend::vhost::order::Doorbell;
     use spline_link::{InstanceId, VersionRange};
 
-    fn crew(workers: usize) -> (Crew, Vec<Arc<Mailbox<Order>>>) {
+    fn worker_pool(workers: usize) -> (WorkerPool, Vec<Arc<Mailbox<Order>>>) {
         let boxes: Vec<_> = (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
         let hello = Hello {
             versions: VersionRange::OURS,
@@ -186,36 +186,36 @@ mod tests {
             identity: None,
             volume: "disk0".parse().expect("a name"),
         };
-        (Crew::new(boxes.clone(), hello), boxes)
+        (WorkerPool::new(boxes.clone(), hello), boxes)
     }
 
     #[test]
     fn orders_go_to_the_queues_worker_and_are_waited_for() {
-        let (mut crew, boxes) = crew(2);
-        crew.order(vec![
-            Order::Bell { queue: 3, bell: Bell::Call, fd: None },
+        let (mut worker_pool, boxes) = worker_pool(2);
+        worker_pool.order(vec![
+            Order::Doorbell { queue: 3, doorbell: Doorbell::Call, fd: None },
             Order::Stop { queue: 0 },
             Order::Enable { queue: 4, enabled: true },
         ]);
         assert_eq!((boxes[0].take().len(), boxes[1].take().len()), (2, 1));
-        crew.obeyed(1, Done::Other);
-        crew.obeyed(0, Done::Other);
-        assert!(!crew.has_obeyed());
-        crew.obeyed(0, Done::Stopped { queue: 0, next_available: 7 });
-        assert!(crew.is_quiet());
+        worker_pool.obeyed(1, Done::Other);
+        worker_pool.obeyed(0, Done::Other);
+        assert!(!worker_pool.has_obeyed());
+        worker_pool.obeyed(0, Done::Stopped { queue: 0, next_available: 7 });
+        assert!(worker_pool.is_quiet());
     }
 
     #[test]
     fn abandoning_ends_what_was_to_be_stopped() {
-        let (mut crew, boxes) = crew(1);
-        crew.members[0].busy = true;
-        crew.order(vec![Order::Stop { queue: 0 }]);
-        crew.abandon();
-        crew.abandon();
+        let (mut worker_pool, boxes) = worker_pool(1);
+        worker_pool.members[0].busy = true;
+        worker_pool.order(vec![Order::Stop { queue: 0 }]);
+        worker_pool.abandon();
+        worker_pool.abandon();
         assert_eq!(boxes[0].take().len(), 2, "abandoned once");
-        assert!(crew.has_obeyed() && !crew.has_abandoned());
-        crew.obeyed(0, Done::Stopped { queue: 0, next_available: 7 });
-        crew.obeyed(0, Done::Abandoned);
-        assert!(crew.is_quiet());
+        assert!(worker_pool.has_obeyed() && !worker_pool.has_abandoned());
+        worker_pool.obeyed(0, Done::Stopped { queue: 0, next_available: 7 });
+        worker_pool.obeyed(0, Done::Abandoned);
+        assert!(worker_pool.is_quiet());
     }
 }

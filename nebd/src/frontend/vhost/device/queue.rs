@@ -6,7 +6,7 @@ use super::Refusal;
 use crate::frontend::vhost::config;
 use crate::frontend::vhost::memory::GuestMemory;
 use crate::frontend::vhost::message::QueueAddresses;
-use crate::frontend::vhost::order::{Bell, Order, QueueStart, Rings};
+use crate::frontend::vhost::order::{Doorbell, Order, QueueStart, Rings};
 use crate::frontend::vhost::queue::find_rings;
 use crate::frontend::vhost::record::QueueRecord;
 use std::os::fd::OwnedFd;
@@ -52,11 +52,11 @@ pub struct QueueState {
 
 impl QueueState {
     /// The descriptor for one purpose.
-    pub fn bell(&mut self, bell: Bell) -> &mut Option<OwnedFd> {
-        match bell {
-            Bell::Kick => &mut self.kick,
-            Bell::Call => &mut self.call,
-            Bell::Error => &mut self.error,
+    pub fn doorbell(&mut self, doorbell: Doorbell) -> &mut Option<OwnedFd> {
+        match doorbell {
+            Doorbell::Kick => &mut self.kick,
+            Doorbell::Call => &mut self.call,
+            Doorbell::Error => &mut self.error,
         }
     }
 

@@ -34,7 +34,7 @@ fn file(bytes: u64) -> OwnedFd {
     fd
 }
 
-fn bell() -> OwnedFd {
+fn doorbell() -> OwnedFd {
     rustix::event::eventfd(0, EventfdFlags::CLOEXEC).expect("eventfd")
 }
 
@@ -92,7 +92,7 @@ impl Device {
     }
 
     fn kicked(&mut self, queue: u32) -> Turn {
-        self.does(Request::SetVringKick { queue, fd: Some(bell()) })
+        self.does(Request::SetVringKick { queue, fd: Some(doorbell()) })
     }
 
     fn run(&mut self, queue: u32) -> QueueStart {
@@ -131,10 +131,10 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     device.does(Request::SetOwner);
     assert_eq!(number_of(&device.does(Request::GetQueueNum)), 4);
     assert_eq!(number_of(&device.does(Request::GetMaxMemSlots)), 509);
-    device.does(Request::SetBackendReqFd(bell()));
+    device.does(Request::SetBackendReqFd(doorbell()));
     // QEMU with masked interrupts sends the call descriptor long before the rest of the queue.
-    device.does(Request::SetVringCall { queue: 1, fd: Some(bell()) });
-    device.does(Request::SetVringErr { queue: 1, fd: Some(bell()) });
+    device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
+    device.does(Request::SetVringErr { queue: 1, fd: Some(doorbell()) });
     device.does(Request::SetFeatures(offered & !config::LOG_ALL));
     let wish = InflightPlace { bytes: 0, offset: 0, queues: 4, queue_size: SIZE };
     let Some(Reply { body: Body::Inflight(region, fd), .. }) =
@@ -152,14 +152,14 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     assert_eq!(start.features, offered & !config::LOG_ALL);
     let turn = device.does(Request::SetVringEnable { queue: 1, enabled: true });
     assert!(matches!(turn.orders[..], [Order::Enable { queue: 1, enabled: true }]));
-    let turn = device.does(Request::SetVringCall { queue: 1, fd: Some(bell()) });
-    assert!(matches!(turn.orders[..], [Order::Bell { queue: 1, bell: Bell::Call, fd: Some(_) }]));
+    let turn = device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
+    assert!(matches!(turn.orders[..], [Order::Doorbell { queue: 1, doorbell: Doorbell::Call, fd: Some(_) }]));
 }
 
 #[test]
 fn what_comes_too_early_is_refused_and_may_come_again() {
     let mut device = Device::fresh(false);
-    let kick = |device: &mut Device| device.refuses(Request::SetVringKick { queue: 0, fd: Some(bell()) });
+    let kick = |device: &mut Device| device.refuses(Request::SetVringKick { queue: 0, fd: Some(doorbell()) });
     assert!(matches!(kick(&mut device), Refusal::Early("size")));
     let early = device.refuses(Request::SetVringAddr { queue: 0, addresses: addresses(0) });
     assert!(matches!(early, Refusal::Early("size")));
@@ -189,8 +189,8 @@ fn sizes_and_indexes_that_no_queue_has_are_refused() {
             Request::SetVringNum(number),
             Request::SetVringBase(number),
             Request::SetVringAddr { queue, addresses: addresses(0) },
-            Request::SetVringKick { queue, fd: Some(bell()) },
-            Request::SetVringCall { queue, fd: Some(bell()) },
+            Request::SetVringKick { queue, fd: Some(doorbell()) },
+            Request::SetVringCall { queue, fd: Some(doorbell()) },
             Request::SetVringErr { queue, fd: None },
             Request::SetVringEnable { queue, enabled: true },
             Request::GetVringBase { queue },
@@ -215,7 +215,7 @@ fn rings_outside_memory_or_misaligned_are_refused() {
         let mut device = Device::agreed(false);
         device.prepare(0);
         device.does(Request::SetVringAddr { queue: 0, addresses: bad });
-        let refused = device.refuses(Request::SetVringKick { queue: 0, fd: Some(bell()) });
+        let refused = device.refuses(Request::SetVringKick { queue: 0, fd: Some(doorbell()) });
         assert!(matches!(refused, Refusal::Ring(_)), "{bad:?}");
         let mut device = Device::agreed(false);
         device.run(0);
@@ -284,7 +284,7 @@ fn messages_of_features_that_were_not_negotiated_are_refused() {
         Request::GetInflightFd(wish),
         Request::SetInflightFd(wish, file(4096)),
         Request::ResetDevice,
-        Request::SetBackendReqFd(bell()),
+        Request::SetBackendReqFd(doorbell()),
         Request::SetLogBase { bytes: 4096, offset: 0, fd: file(4096) },
         Request::GetConfig { offset: 0, bytes: 60, flags: 0 },
     ] {
@@ -385,7 +385,7 @@ fn an_inflight_region_belongs_to_queues_that_fit_it() {
     assert!(matches!(device.refuses(Request::SetInflightFd(past, copy())), Refusal::Inflight(_)));
     device.does(Request::SetInflightFd(region, copy()));
     device.prepare(1);
-    let refused = device.refuses(Request::SetVringKick { queue: 1, fd: Some(bell()) });
+    let refused = device.refuses(Request::SetVringKick { queue: 1, fd: Some(doorbell()) });
     assert!(matches!(refused, Refusal::InflightShape { queue: 1, .. }), "the region has one queue");
     assert!(device.run(0).record.is_some());
     assert!(matches!(device.refuses(Request::SetInflightFd(region, copy())), Refusal::Serving(_)));
@@ -414,7 +414,7 @@ fn a_held_queue_takes_changes_and_may_be_stopped() {
     device.prepare(0);
     device.does(Request::SetVringBase(QueueNumber { queue: 0, number: 3 }));
     assert!(device.kicked(0).orders.is_empty());
-    assert!(device.does(Request::SetVringCall { queue: 0, fd: Some(bell()) }).orders.is_empty());
+    assert!(device.does(Request::SetVringCall { queue: 0, fd: Some(doorbell()) }).orders.is_empty());
     assert!(device.does(Request::SetVringEnable { queue: 0, enabled: true }).orders.is_empty());
     assert!(device.does(Request::AddMemReg(place(512, 4096), file(4096))).orders.is_empty());
     assert!(device.does(Request::RemMemReg(place(0, BYTES))).orders.is_empty());
@@ -451,7 +451,7 @@ fn the_config_space_is_read_in_parts_and_never_written() {
     assert!(device.update(&larger) && !device.update(&larger));
     assert_eq!(part(&mut device, 0, 8), (larger.geometry.size / 512).to_le_bytes());
     assert!(device.channel().is_none());
-    device.does(Request::SetBackendReqFd(bell()));
+    device.does(Request::SetBackendReqFd(doorbell()));
     assert!(device.channel().is_some());
     device.does(Request::SetProtocolFeatures(config::PROTOCOL_BACKEND_REQ));
     assert!(device.channel().is_none(), "it cannot ask for the config space");
@@ -543,7 +543,7 @@ impl Told {
                     assert!(self.running.contains(queue));
                     self.stopping = Some(*queue);
                 }
-                Order::Bell { queue, .. } | Order::Enable { queue, .. } => {
+                Order::Doorbell { queue, .. } | Order::Enable { queue, .. } => {
                     assert!(self.running.contains(queue))
                 }
                 Order::Memory { rings, .. } => {

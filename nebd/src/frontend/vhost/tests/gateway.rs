@@ -36,7 +36,7 @@ pub(crate) struct GatewayLink {
 /// The ring of a link, and the memory that nebd has shared.
 struct RingEnd {
     ring: GatewayRing,
-    bell: OwnedFd,
+    doorbell: OwnedFd,
     regions: BTreeMap<u32, SharedMemory>,
     /// The places of each request's data.
     pieces: BTreeMap<u64, Vec<Piece>>,
@@ -123,9 +123,9 @@ impl RingEnd {
     fn new(fds: Vec<OwnedFd>) -> Self {
         let Ok([memory, to_gateway, to_nebd]) = <[OwnedFd; 3]>::try_from(fds) else { panic!("no ring came") };
         let fds = RingFds { memory, to_gateway, to_nebd };
-        let (ring, bell) = GatewayRing::adopt(fds, Position::default()).expect("a ring");
+        let (ring, doorbell) = GatewayRing::adopt(fds, Position::default()).expect("a ring");
         let (regions, pieces) = (BTreeMap::new(), BTreeMap::new());
-        Self { ring, bell, regions, pieces, fds: Vec::new(), frames: Vec::new() }
+        Self { ring, doorbell, regions, pieces, fds: Vec::new(), frames: Vec::new() }
     }
 
     /// Handles frames that share or withdraw regions.
@@ -158,8 +158,8 @@ impl RingEnd {
                 break request;
             }
             if self.ring.sleep().expect("valid") {
-                await_readable(self.bell.as_fd());
-                let _ = rustix::io::read(&self.bell, &mut [0; 8]);
+                await_readable(self.doorbell.as_fd());
+                let _ = rustix::io::read(&self.doorbell, &mut [0; 8]);
                 self.ring.wake();
             }
         };

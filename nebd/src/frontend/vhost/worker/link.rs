@@ -3,7 +3,7 @@
 //! Part of the worker: sends requests, takes answers, and decides what a lost link means for unanswered requests. Must not know:
 //! virtqueues.
 
-use super::{BELL, Carrier, LINK, Worker};
+use super::{Carrier, DOORBELL, LINK, Worker};
 use crate::backend::inflight::Entry;
 use crate::backend::link::lent_file::{LentLink, News};
 use crate::backend::link::{LinkDown, Next};
@@ -82,7 +82,7 @@ impl Worker {
             link.hold(self.lent.shown()?);
         }
         self.carrier = match link.take_ring() {
-            Some(ring) => Carrier::Ring(RingStream::new(ring, left_over, &self.poller, BELL)?),
+            Some(ring) => Carrier::Ring(RingStream::new(ring, left_over, &self.poller, DOORBELL)?),
             None => Carrier::Lent(LentLink::new(left_over, accepted.version)),
         };
         self.watching_out = false;

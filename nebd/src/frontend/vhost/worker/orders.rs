@@ -33,9 +33,9 @@ impl Worker {
                     }
                 };
             }
-            Order::Bell { queue, bell, fd } => {
+            Order::Doorbell { queue, doorbell, fd } => {
                 if let Some(served) = self.queues.get_mut(&queue)
-                    && let Err(why) = served.set(bell, fd, &self.poller, QUEUES + u64::from(queue))
+                    && let Err(why) = served.set(doorbell, fd, &self.poller, QUEUES + u64::from(queue))
                 {
                     self.break_down(queue, why);
                 }

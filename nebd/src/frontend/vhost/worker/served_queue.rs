@@ -3,7 +3,7 @@
 //! Called by the worker. Must not know: requests, the link.
 
 use crate::frontend::vhost::config::FLUSH;
-use crate::frontend::vhost::order::{Bell, QueueStart};
+use crate::frontend::vhost::order::{Doorbell, QueueStart};
 use crate::frontend::vhost::queue::{Queue, QueueError};
 use crate::sys::poller::Poller;
 use rustix::event::epoll::EventFlags;
@@ -76,9 +76,9 @@ impl Served {
             call: None,
             error: None,
         };
-        served.set(Bell::Call, start.call, poller, token)?;
-        served.set(Bell::Error, start.error, poller, token)?;
-        served.set(Bell::Kick, start.kick, poller, token)?;
+        served.set(Doorbell::Call, start.call, poller, token)?;
+        served.set(Doorbell::Error, start.error, poller, token)?;
+        served.set(Doorbell::Kick, start.kick, poller, token)?;
         // A killed process may have shown answers to the guest without notifying it. The event index would then suppress the next
         // notification too. A superfluous notification is harmless.
         served.call();
@@ -91,19 +91,19 @@ impl Served {
     /// If it cannot be used because the front-end passed something other than an eventfd.
     pub fn set(
         &mut self,
-        bell: Bell,
+        doorbell: Doorbell,
         fd: Option<OwnedFd>,
         poller: &Poller,
         token: u64,
     ) -> Result<(), QueueError> {
-        let unusable = |error: io::Error| QueueError::Bell(error.to_string());
+        let unusable = |error: io::Error| QueueError::Doorbell(error.to_string());
         if let Some(fd) = &fd {
             // Neither reading nor writing the descriptor may block, because that would hold up the other queues.
             let flags = fcntl_getfl(fd).map_err(|error| unusable(error.into()))?;
             fcntl_setfl(fd, flags | OFlags::NONBLOCK).map_err(|error| unusable(error.into()))?;
         }
-        match bell {
-            Bell::Kick => {
+        match doorbell {
+            Doorbell::Kick => {
                 if let Some(fd) = &fd {
                     poller.add(fd.as_fd(), token, EventFlags::IN).map_err(unusable)?;
                 }
@@ -112,12 +112,12 @@ impl Served {
                     poller.remove(old.as_fd());
                 }
             }
-            Bell::Call => {
+            Doorbell::Call => {
                 self.call = fd;
                 // Answers shown while the descriptor was being replaced may not have been notified.
                 self.call();
             }
-            Bell::Error => self.error = fd,
+            Doorbell::Error => self.error = fd,
         }
         Ok(())
     }

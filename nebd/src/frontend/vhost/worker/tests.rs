@@ -34,7 +34,7 @@ struct Place {
     thread: Option<JoinHandle<()>>,
 }
 
-fn bell() -> OwnedFd {
+fn doorbell() -> OwnedFd {
     eventfd(0, EventfdFlags::NONBLOCK).expect("eventfd")
 }
 
@@ -88,7 +88,7 @@ impl Place {
         let worker = Worker::new(setup, hello, None).expect("makes");
         let thread = std::thread::spawn(|| worker.run());
         let link = GatewayLink::unconnected();
-        let (kick, call, error) = (bell(), bell(), bell());
+        let (kick, call, error) = (doorbell(), doorbell(), doorbell());
         let driver = Driver::new(64);
         Self { gateway, link, driver, kick, call, error, orders, reports, size, thread: Some(thread) }
     }
@@ -117,7 +117,7 @@ impl Place {
 
     fn report(&mut self) -> Report {
         let (letters, first) = loop {
-            await_ready(self.reports.bell(), "a report");
+            await_ready(self.reports.doorbell(), "a report");
             let mut letters = self.reports.take();
             // Whether the worker waits long enough to report it depends on the machine.
             letters.retain(|letter| !matches!(letter, Report::Waits { .. }));

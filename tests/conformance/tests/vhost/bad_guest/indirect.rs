@@ -84,7 +84,7 @@ fn longer_than_the_queue() -> anyhow::Result<()> {
             ensure!(status == OK || status == UNANSWERED, "status={status}");
             Ok((status == OK || guest.rings[0].error.is_rung()?).then_some(()))
         })?;
-        guest.mend(0)
+        guest.repair(0)
     })
 }
 

@@ -22,7 +22,7 @@ fn while_it_is_in_flight() -> anyhow::Result<()> {
         stage.gateway().cont()?;
         // A request that was fetched before gets one answer.
         ensure!(guest.used(0)?.0 == u32::from(chain.head));
-        guest.mend(0)?;
+        guest.repair(0)?;
         ensure!(guest.rings[0].unseen(&guest.memory)? == 0, "answered more than once");
         Ok(())
     })
@@ -40,6 +40,6 @@ fn in_one_go() -> anyhow::Result<()> {
         guest.rings[0].kick.ring()?;
         guest.broken(0)?;
         stage.gateway().cont()?;
-        guest.mend(0)
+        guest.repair(0)
     })
 }

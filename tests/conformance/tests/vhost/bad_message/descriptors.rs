@@ -1,7 +1,7 @@
 //! Descriptors with messages that need none, and too many with others: nebd closes all of them.
 
 use spline_conformance::guest::message::{Raw, request, u32s, u64s};
-use spline_conformance::guest::ring::Bell;
+use spline_conformance::guest::ring::Doorbell;
 use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::BorrowedFd;
@@ -9,7 +9,7 @@ use std::os::fd::BorrowedFd;
 #[test]
 fn are_closed() -> anyhow::Result<()> {
     play(|stage| {
-        let bell = Bell::new()?;
+        let doorbell = Doorbell::new()?;
         let inflight = [u64s(&[0, 0]), u32s(&[0x0080_0001])].concat();
         for (kind, body) in [
             (request::GET_FEATURES, vec![]),
@@ -34,7 +34,7 @@ fn are_closed() -> anyhow::Result<()> {
         ] {
             for count in [1, 2, 33, 253] {
                 let guest = Guest::greeted(stage.socket(), Setup::default())?;
-                let fds: Vec<BorrowedFd<'_>> = (0..count).map(|_| bell.fd()).collect();
+                let fds: Vec<BorrowedFd<'_>> = (0..count).map(|_| doorbell.fd()).collect();
                 let _ = guest.raw.verdict(kind, &body, &fds)?;
                 let _ = guest.raw.verdict(kind, &body, &fds);
             }
@@ -46,10 +46,10 @@ fn are_closed() -> anyhow::Result<()> {
 #[test]
 fn beside_half_a_message() -> anyhow::Result<()> {
     play(|stage| {
-        let bell = Bell::new()?;
+        let doorbell = Doorbell::new()?;
         for _ in 0..20 {
             let raw = Raw::connect(stage.socket())?;
-            let fds = [bell.fd(); 100];
+            let fds = [doorbell.fd(); 100];
             for byte in u32s(&[request::SET_MEM_TABLE, 1]) {
                 if raw.send(&[byte], &fds).is_err() {
                     break;

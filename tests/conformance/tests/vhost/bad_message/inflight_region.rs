@@ -2,7 +2,7 @@
 //! it.
 
 use spline_conformance::guest::message::{Verdict, request, u64s};
-use spline_conformance::guest::ring::Bell;
+use spline_conformance::guest::ring::Doorbell;
 use spline_conformance::guest::stage::{Stage, play};
 use spline_conformance::guest::{Guest, Setup};
 use spline_conformance::pattern;
@@ -54,9 +54,9 @@ fn of_a_wrong_size() -> anyhow::Result<()> {
 fn of_no_file() -> anyhow::Result<()> {
     play(|stage| {
         let (reader, _writer) = std::io::pipe()?;
-        let bell = Bell::new()?;
+        let doorbell = Doorbell::new()?;
         let none: Vec<BorrowedFd<'_>> = Vec::new();
-        for fds in [none, vec![reader.as_fd()], vec![bell.fd()], vec![bell.fd(); 2]] {
+        for fds in [none, vec![reader.as_fd()], vec![doorbell.fd()], vec![doorbell.fd(); 2]] {
             let guest = Guest::greeted(stage.socket(), setup())?;
             guest.turned_down(request::SET_INFLIGHT_FD, &body(1 << 16, 0, 2, 128), &fds)?;
         }

@@ -2,7 +2,7 @@
 
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{request, u32s, u64s};
-use spline_conformance::guest::ring::Bell;
+use spline_conformance::guest::ring::Doorbell;
 use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -94,11 +94,11 @@ fn files_missing_or_too_many() -> anyhow::Result<()> {
 fn files_that_can_not_be_mapped() -> anyhow::Result<()> {
     play(|stage| {
         let (reader, _writer) = std::io::pipe()?;
-        let bell = Bell::new()?;
+        let doorbell = Doorbell::new()?;
         let (socket, _other) = std::os::unix::net::UnixStream::pair()?;
         let read_only = std::fs::File::open(stage.rig.dir().join("disk.img"))?;
         let directory = std::fs::File::open(stage.rig.dir())?;
-        for fd in [reader.as_fd(), bell.fd(), socket.as_fd(), read_only.as_fd(), directory.as_fd()] {
+        for fd in [reader.as_fd(), doorbell.fd(), socket.as_fd(), read_only.as_fd(), directory.as_fd()] {
             let guest = Guest::greeted(stage.socket(), Setup::default())?;
             guest.turned_down(request::SET_MEM_TABLE, &table(&[[GUEST, 65_536, USER, 0]]), &[fd])?;
         }

@@ -1,7 +1,7 @@
 //! Messages that come before others that they need: an error, a closed connection or no effect, but no queue starts.
 
 use spline_conformance::guest::message::{Raw, Verdict, request, u32s, u64s};
-use spline_conformance::guest::ring::Bell;
+use spline_conformance::guest::ring::Doorbell;
 use spline_conformance::guest::stage::play;
 use spline_conformance::guest::{Guest, PATIENCE, Setup};
 use std::os::fd::BorrowedFd;
@@ -10,13 +10,13 @@ use vhost::VhostBackend;
 #[test]
 fn everything_first() -> anyhow::Result<()> {
     play(|stage| {
-        let bell = Bell::new()?;
+        let doorbell = Doorbell::new()?;
         let none: &[BorrowedFd<'_>] = &[];
         for (kind, body, fds) in [
             (request::GET_VRING_BASE, u32s(&[0, 0]), none),
             (request::SET_VRING_ENABLE, u32s(&[0, 1]), none),
-            (request::SET_VRING_KICK, u64s(&[0]), &[bell.fd()]),
-            (request::SET_VRING_CALL, u64s(&[0]), &[bell.fd()]),
+            (request::SET_VRING_KICK, u64s(&[0]), &[doorbell.fd()]),
+            (request::SET_VRING_CALL, u64s(&[0]), &[doorbell.fd()]),
             (request::SET_VRING_ADDR, [u32s(&[0, 0]), u64s(&[4096, 8192, 12_288, 0])].concat(), none),
             (request::SET_VRING_BASE, u32s(&[0, 70_000]), none),
             (request::GET_CONFIG, u32s(&[0, 60, 0]), none),

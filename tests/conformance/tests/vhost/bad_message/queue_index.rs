@@ -2,7 +2,7 @@
 
 use spline_conformance::guest::Guest;
 use spline_conformance::guest::message::{request, u32s, u64s};
-use spline_conformance::guest::ring::Bell;
+use spline_conformance::guest::ring::Doorbell;
 use spline_conformance::guest::stage::play;
 
 #[test]
@@ -27,7 +27,7 @@ fn is_turned_down() -> anyhow::Result<()> {
         for index in [4u64, 16, 255] {
             for kind in [request::SET_VRING_KICK, request::SET_VRING_CALL, request::SET_VRING_ERR] {
                 let guest = Guest::greeted(stage.socket(), Default::default())?;
-                guest.turned_down(kind, &u64s(&[index]), &[Bell::new()?.fd()])?;
+                guest.turned_down(kind, &u64s(&[index]), &[Doorbell::new()?.fd()])?;
             }
         }
         Ok(())

@@ -49,7 +49,7 @@ fn boots_from_a_volume_and_mounts_its_own() -> anyhow::Result<()> {
     guest.tell("cat /srv/data/note; findmnt -no SOURCE /srv/data")?;
     guest.wait_for_console("kept since before the boot")?;
     guest.wait_for_console("/dev/nbd3")?;
-    // Of keeper, nebd, porter and deputy, only the first has capabilities.
+    // Of supervisor, nebd, porter and standby, only the first has capabilities.
     guest.tell(
         "echo powerless $(for p in $(cat /sys/fs/cgroup/*/*/spline-nbd@nbd3.service/cgroup.procs); do cat /proc/$p/status; done | \
          grep -c 'CapPrm:.0*$')",

@@ -304,7 +304,7 @@ impl Stage {
         wait_until("the volume to be given back", RECOVERY_LIMIT, || {
             Ok(cluster.spline(&["volume", "info", volume])?["session"].is_null().then_some(()))
         })?;
-        cluster.wire().mend();
+        cluster.wire().repair();
         Ok(history)
     }
 

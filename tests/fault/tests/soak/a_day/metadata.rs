@@ -40,7 +40,7 @@ impl Stage {
     pub(crate) fn cut_off_leader(&mut self) -> anyhow::Result<()> {
         self.cluster.cut_off(self.cluster.metadata_leader()?)?;
         self.clients.go_on()?;
-        self.cluster.mend();
+        self.cluster.repair();
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::ops::recovery::inventory::Covered;
 use crate::state::recovery::{Past, Rollback, ToldLayer};
 use crate::state::snapshots::{Cut, Done, Order, Part, SnapshotCommand, SnapshotId};
-use crate::state::task_table::{AgendaCommand, Work};
+use crate::state::task_table::{TaskCommand, Work};
 
 const A: VolumeId = VolumeId::new(2);
 const B: VolumeId = VolumeId::new(3);
@@ -102,7 +102,7 @@ fn a_rollback_goes_on_only_if_it_may_be_unfinished() {
         (8, 2, newer, None),
     ] {
         let past = Past { rollback, ..past(4 + u64::from(rollback.is_some()), 4, &[lives]) };
-        let rig = end(rig(&[(Key::Errands(A), row.into())]), tells(1, epoch, past, None));
+        let rig = end(rig(&[(Key::PendingOrders(A), row.into())]), tells(1, epoch, past, None));
         assert_eq!(rig.state.rollback(A).map(|(to, _)| to.era.get()), due, "epoch={epoch}");
         assert_eq!(titles(&rig), [format!("v2@s{lives}")]);
     }
@@ -147,7 +147,7 @@ fn a_clone_that_is_covered_is_flat_although_the_copy_has_its_pin() {
     let clone = r#"{"layered":true,"source":{"backup":"b"},
         "layer":{"id":{"volume":9,"era":1},"size":2147483648,"segments":[[0,1]],"is_backup":true}}"#;
     let pin = r#"{"pin":{"backup":{"store":"s","cluster":"c","volume":2,"id":"b"},"user":"u","created_ms":1,"layer":9}}"#;
-    let rows = [volume(3, clone), (Key::Agenda(crate::state::task_table::RowId(1)), pin.to_owned())];
+    let rows = [volume(3, clone), (Key::TaskTable(crate::state::task_table::RowId(1)), pin.to_owned())];
     let parent = |rig, whole| {
         let rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(whole)));
         rig.state.parent(rig.volume(3))
@@ -160,11 +160,12 @@ fn a_clone_that_is_covered_is_flat_although_the_copy_has_its_pin() {
 #[test]
 fn a_covered_clone_keeps_its_layer_for_a_rollback_that_is_due() {
     let cut = r#"{"name":"s","stage":"listed","size":512,"created_ms":1,"layered":true}"#;
-    let errand = r#"[{"order":{"roll_back":{"snapshot":1,"epoch":5,"era":3}},"copysets":1,"left":[1]}]"#;
+    let pending_order =
+        r#"[{"order":{"roll_back":{"snapshot":1,"epoch":5,"era":3}},"copysets":1,"left":[1]}]"#;
     let rows = [
         volume(3, &CLONE.replacen('{', r#"{"era":3,"#, 1)),
         (Key::Snapshot(SnapshotId::new(3, 1)), cut.into()),
-        (Key::Errands(B), errand.into()),
+        (Key::PendingOrders(B), pending_order.into()),
     ];
     let rig = end(upgraded(rig(&rows)), tells(1, 5, past(4, 4, &[1]), Some(128)));
     assert_eq!(layers(&rig), ["v2@s1"]);
@@ -202,7 +203,7 @@ fn a_gateway_that_tells_late_of_no_layer_ends_the_loss() {
 fn copysets_hear_of_a_cut_that_nobody_reads_or_writes() {
     let orders_after_cut = |rig| {
         let mut rig = end(rig, tells(1, 5, past(4, 4, &[1]), None));
-        let (order, copysets) = (rig.state.errands(A)[0].order.clone(), vec![CopysetId::new(1)]);
+        let (order, copysets) = (rig.state.pending_orders(A)[0].order.clone(), vec![CopysetId::new(1)]);
         let Volume { epoch, lineage, .. } = rig.volume(2).clone();
         let part = Part { id: SnapshotId { volume: A, era: lineage.era }, epoch, name: "new".parse().ok() };
         let list = Order::Living { before: part.next_era(), eras: vec![Era::FIRST, lineage.era] };
@@ -239,8 +240,8 @@ fn the_layer_of_an_unknown_clone_is_lost_until_its_gateway_tells() {
     assert_eq!(layers(&rig), ["v2@s2"]);
 }
 
-fn plan(rig: &mut Rig, command: AgendaCommand) {
-    rig.state.apply(&Command::Agenda(command.into(), 2)).expect("applied");
+fn plan(rig: &mut Rig, command: TaskCommand) {
+    rig.state.apply(&Command::TaskTable(command.into(), 2)).expect("applied");
 }
 
 #[test]
@@ -254,13 +255,13 @@ fn nobody_reads_through_a_lost_layer_before_copysets_refuse_that() {
     ];
     for is_given_up in [false, true] {
         let mut rig = end(rig(&rows), tells(1, 5, past(4, 4, &[2]), Some(1)));
-        plan(&mut rig, AgendaCommand::Start(Work::Flatten(B)));
+        plan(&mut rig, TaskCommand::Start(Work::Flatten(B)));
         let readers = |rig: &Rig| {
             let opens = |id| sessions::may_open(&rig.state, &rig.volume(id).name, None).is_ok();
             [opens(3), opens(4), rig.state.as_layer(snapshot).is_ok(), rig.state.next_attempt(2).is_some()]
         };
         assert_eq!(readers(&rig), [false; 4]);
-        let (order, copysets) = (rig.state.errands(B)[0].order.clone(), vec![CopysetId::new(1)]);
+        let (order, copysets) = (rig.state.pending_orders(B)[0].order.clone(), vec![CopysetId::new(1)]);
         let last = match is_given_up {
             true => Command::Recover { step: Step::GiveUp(copysets), now_ms: 1 },
             false => Command::Snapshots(SnapshotCommand::Done(vec![Done { volume: B, order, copysets }])),
@@ -290,7 +291,7 @@ fn a_flatten_waits_for_a_gateway_that_may_know_other_segments() {
         let mut rig = end(rig(&[volume(3, CLONE)]), tells(1, 5, past(4, 4, &[1]), Some(0)));
         let renewal = sessions::claims(&rig.state, &"g".into(), &[(B, Epoch::new(5))]);
         rig.log(Step::Claims(renewal));
-        plan(&mut rig, AgendaCommand::Start(Work::Flatten(B)));
+        plan(&mut rig, TaskCommand::Start(Work::Flatten(B)));
         assert_eq!(rig.state.next_attempt(2), None);
         if testifies {
             rig.log(open_clone(1, &[(2, 1)]));
@@ -312,8 +313,8 @@ fn a_schedule_spares_what_may_be_a_lost_layer() {
         (Key::Snapshot(SnapshotId::new(2, era)), row)
     });
     let mut rig = end(rig(&scheduled), tells(1, 5, past(4, 1, &[]), Some(1)));
-    plan(&mut rig, AgendaCommand::Schedule(A, None, "every 1h keep 1".parse().expect("a rule")));
-    let ran = AgendaCommand::Ran(rig.state.agenda().last(), None);
+    plan(&mut rig, TaskCommand::Schedule(A, None, "every 1h keep 1".parse().expect("a rule")));
+    let ran = TaskCommand::Ran(rig.state.task_table().last(), None);
     plan(&mut rig, ran.clone());
     assert_eq!(titles(&rig), ["v2@s1", "v2@s2"]);
     rig.log(open_clone(1, &[(2, 2)]));
@@ -326,6 +327,6 @@ fn ids_of_tasks_stay_exact_as_numbers_of_json() {
     let mut rig = rig(&[volume(3, CLONE)]);
     rig.state.begin_recovery(4_000_000_000_000);
     let mut rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(0)));
-    plan(&mut rig, AgendaCommand::Start(Work::Flatten(B)));
-    assert!(rig.state.agenda().last().0 < 1 << 53);
+    plan(&mut rig, TaskCommand::Start(Work::Flatten(B)));
+    assert!(rig.state.task_table().last().0 < 1 << 53);
 }

@@ -32,7 +32,7 @@ fn a_schedule_of_restored_metadata_deletes_nothing_older_until_it_is_set_again()
         assert_eq!(lab.run(schedule), [&old, &new[usize::from(is_raised)..]].concat());
         assert_eq!(lab.state.deletable_from(schedule), new[0].era);
         assert_eq!(lab.warnings(false), "schedule_stale");
-        assert_eq!([2 * HOUR - 1, 2 * HOUR].map(|now| lab.state.agenda.due(now).len()), [0, 1]);
+        assert_eq!([2 * HOUR - 1, 2 * HOUR].map(|now| lab.state.task_table.due(now).len()), [0, 1]);
 
         lab.log(Unschedule(vec![schedule]));
         let schedule = lab.schedule(None);
@@ -69,7 +69,7 @@ fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
     lab.raise();
     let set = set(&lab).unwrap();
     lab.log(set.clone());
-    let schedule = lab.state.agenda.last();
+    let schedule = lab.state.task_table.last();
     for name in ["auto1", "auto2"] {
         lab.cut(VOLUME, name);
     }
@@ -83,7 +83,7 @@ fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
             format!(r#"{{"decided":[{schedule},{{{rule},"next_ms":97200000,"expired":[1],"error":null}}]}}"#),
         ),
     ] {
-        let written = String::from_utf8(Command::Agenda(change.into(), 9).encode(Level::WORKERS)).unwrap();
+        let written = String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
         assert_eq!(written, format!(r#"{{"v":7,"command":{{"agenda":[{golden},9]}}}}"#));
     }
 }

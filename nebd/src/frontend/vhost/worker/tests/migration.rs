@@ -42,7 +42,7 @@ impl Place {
     /// Checks that nothing is reported during a whole turn of the worker.
     fn is_silent(&mut self) {
         for _ in 0..2 {
-            self.orders.put(Order::Bell { queue: 0, bell: Bell::Error, fd: None });
+            self.orders.put(Order::Doorbell { queue: 0, doorbell: Doorbell::Error, fd: None });
             assert_eq!(self.done(), Done::Other);
         }
     }
