@@ -9,10 +9,11 @@ use crate::state::members::Settings;
 use crate::state::members::{MemberCommand, MemberId};
 use crate::state::refusal::Refusal;
 use crate::storage::voters::{Step, Voters, node_of};
-use rand::seq::IteratorRandom;
+use rand::seq::SliceRandom;
 use spline_raft::Role;
 use spline_types::Level;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,9 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A leader hands over if it has applied nothing for so long although it could. Raft notices a log that hangs sooner.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
-/// A leader hands over for a gateway only after so long, because a change costs all others a pause.
-const LEADS_AT_LEAST: Duration = Duration::from_secs(10);
+/// A leader hands over for a gateway only after so long, because a change costs all others a pause. The time doubles with each such
+/// hand-over, in case no server is reached by all.
+const LEADS_AT_LEAST: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Longest wait for a step. One that has lost its majority is planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
@@ -217,6 +219,7 @@ impl Members {
     /// aborted. Never waits for the disk.
     pub async fn keep_watch(self: Arc<Self>) {
         let (mut moved, mut leads_since) = ((None, Instant::now()), Instant::now());
+        let mut at_least = *LEADS_AT_LEAST.start();
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let leads = self.terms.current().await.is_ok();
@@ -225,7 +228,15 @@ impl Members {
                 self.host.set_thresholds(config.thresholds());
             }
 
-            if !leads || (leads_since.elapsed() >= LEADS_AT_LEAST && self.hand_over_for_gateway().await) {
+            if !leads {
+                leads_since = Instant::now();
+            } else if leads_since.elapsed() >= at_least && self.hand_over_for_gateway().await {
+                let is_relapse = leads_since.elapsed() < 2 * *LEADS_AT_LEAST.end();
+                at_least = if is_relapse {
+                    (2 * at_least).min(*LEADS_AT_LEAST.end())
+                } else {
+                    *LEADS_AT_LEAST.start()
+                };
                 leads_since = Instant::now();
             }
 
@@ -248,23 +259,24 @@ impl Members {
         }
     }
 
-    /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether there was such a gateway.
+    /// Lets a server lead that a gateway reaches, if it does not reach this one. Returns whether one does now.
     async fn hand_over_for_gateway(&self) -> bool {
         let is_reached = |card: &PeerInfo, came: &Instant| {
             card.unreached_leader == Some(self.me()) && came.elapsed() < CARD_LIFE
         };
+        let mut heirs = Vec::from_iter(
+            self.cards().values().filter(|(card, came)| is_reached(card, came)).map(|(card, _)| card.id),
+        );
         // At random, so that gateways that miss different servers come to one that all reach.
-        let heir = self
-            .cards()
-            .values()
-            .filter(|(card, came)| is_reached(card, came))
-            .map(|(card, _)| card.id)
-            .choose(&mut rand::rng());
-        let Some(heir) = heir else { return false };
+        heirs.shuffle(&mut rand::rng());
 
-        let is_done = self.hand_over_to(&[heir]).await;
-        tracing::warn!(%heir, is_done, "a gateway reaches another metadata server but not this one, so that one leads; check the network and the firewall");
-        true
+        for heir in heirs {
+            if self.hand_over_to(&[heir]).await {
+                tracing::warn!(%heir, "a gateway reaches another metadata server but not this one, so that one leads; check the network and the firewall");
+                return true;
+            }
+        }
+        false
     }
 
     /// Lets one of these servers lead. Returns whether one could.

@@ -112,6 +112,15 @@ impl Condition {
             };
             silent.entry(&session.gateway.id).or_insert((time, Vec::new())).1.push(&volume.name);
         }
+        if silent.is_empty() {
+            return;
+        }
+
+        // A gateway that runs may leave one session to its lease, as after an open that has failed.
+        let renewed = state.volumes().filter(|volume| !leases.left(volume.id, volume.epoch, now).is_zero());
+        for session in renewed.filter_map(|volume| volume.session.as_ref()) {
+            silent.remove(&session.gateway.id);
+        }
 
         for (gateway, (time, volumes)) in silent.iter().take(LINES_MAX) {
             let first = volumes.iter().min().map(ToString::to_string).unwrap_or_default();
