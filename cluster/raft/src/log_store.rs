@@ -271,7 +271,7 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
     let vote = found.vote.as_ref().map(|bytes| codec::decode_vote(bytes)).transpose()?;
     let purged = found.purged.as_ref().map(|(_, state)| codec::decode_position(state)).transpose()?;
     let mut last = purged;
-    if !wal.has_all_blob(group) {
+    if !wal.has_all_blobs(group) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "data of large writes that the log names is gone; rebuild this replica from its peers",

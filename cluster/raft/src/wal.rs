@@ -227,7 +227,7 @@ impl Wal {
     }
 
     /// Whether the place of all data exists that lies outside of the log and that the group's entries name.
-    pub fn has_all_blob(&self, group: GroupId) -> bool {
+    pub fn has_all_blobs(&self, group: GroupId) -> bool {
         let found = self.open.shared.lock().find(group, 0, u64::MAX, u64::MAX);
         found.iter().all(|found| match found {
             Found::Cached(_) => true,

@@ -164,7 +164,7 @@ impl Access {
         };
         if text != self.text {
             *self = Self::parse(text).with_context(|| {
-                format!("the access file has a mistake, repair it: path={}", path.display())
+                format!("the access file has a mistake, correct it: path={}", path.display())
             })?;
         }
         Ok(())

@@ -11,7 +11,7 @@ const BANNED: &[(&str, &str)] = &[
     (concat!("unimple", "mented!("), "finish it or leave it out"),
     (concat!("db", "g!("), "use tracing"),
     (concat!("#[ign", "ore"), "a test that does not run is no test"),
-    (concat!("FIX", "ME"), "repair it"),
+    (concat!("FIX", "ME"), "fix it"),
     (concat!("TO", "DO"), "do it, or say in the report what is left out"),
     (concat!("X", "XX"), "say what is meant"),
     (concat!("mod ut", "ils"), "name what it is"),

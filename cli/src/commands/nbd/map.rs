@@ -117,7 +117,7 @@ pub fn map_all(wanted: MapAllFlags, output: Output) -> anyhow::Result<()> {
     output.print(&mapped, |all| all.iter().map(|it| format!("{} {}\n", it.device, it.volume)).collect())?;
     ensure!(
         mapped.len() == lines,
-        "not all lines are mapped, repair those above and run this again: mapped={} lines={lines}",
+        "not all lines are mapped, correct those above and run this again: mapped={} lines={lines}",
         mapped.len()
     );
     Ok(())

@@ -226,7 +226,7 @@ fn installed_files_stay() -> Result<()> {
     }
 
     let mut install = Command::new("make");
-    install.arg("install").current_dir(root()).env_remove("MAKEFLAGS");
+    install.args(["install", "PREFIX=/usr"]).current_dir(root()).env_remove("MAKEFLAGS");
     tool::run(install.env("BIN_DIR", programs.path()).env("DESTDIR", to.path()))?;
 
     let listed =

@@ -45,7 +45,10 @@ fn a_sigbus_of_others_still_ends_the_process() {
     }
     for how in ["sent", "fault"] {
         let status = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "vhost::memory::guard::tests::a_sigbus_of_others_still_ends_the_process"])
+            .args([
+                "--exact",
+                "frontend::vhost::memory::guard::tests::a_sigbus_of_others_still_ends_the_process",
+            ])
             .env(HOW, how)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
