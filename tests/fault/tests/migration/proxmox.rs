@@ -17,7 +17,7 @@ fn the_plugin_serves_two_nodes() -> anyhow::Result<()> {
     Tool::new("timeout")
         .args(["--kill-after=30", "300", "perl", "-T", "-I.", "-Itests", "-Itests/stub", "tests/plugin.t"])
         .args([cluster.dir().as_os_str(), cluster.mds_address().to_string().as_ref(), bin.as_os_str()])
-        .within(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proxmox"))
+        .within(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../integrations/proxmox"))
         .run()
         .map(drop)
 }

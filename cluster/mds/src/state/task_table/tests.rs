@@ -450,7 +450,7 @@ fn rows_and_commands_keep_their_bytes() {
     let commands = commands.map(|change| Command::TaskTable(change.into(), 9).encode(Level::SNAPSHOTS));
     let rows = lab.state.task_table.keys().filter_map(|key| lab.state.row(key));
     let written: String = rows.chain(commands).map(|line| String::from_utf8(line).unwrap() + "\n").collect();
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/agenda/format6.jsonl");
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/task_table/format6.jsonl");
     assert!(std::fs::read_to_string(golden).unwrap() == written, "this needs a new version:\n{written}");
 }
 
