@@ -36,7 +36,7 @@ fn serves(status: &ClusterStatus) -> bool {
     matches!(status.writes.as_str(), "" | "go_on")
 }
 
-/// Waits until every copyset is healthy.
+/// Waits until every copyset is healthy, and no guest waits.
 async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Result<ClusterStatus> {
     let deadline = Instant::now() + limit;
     loop {
@@ -59,9 +59,11 @@ fn missing(status: &ClusterStatus) -> Option<String> {
     let total = status.copysets.len();
     let healthy =
         status.copysets.iter().filter(|copyset| copyset.state == "healthy" && !copyset.unproven).count();
+    // Guests find the new leaders a moment after their election.
+    let is_settling =
+        status.warnings.iter().any(|warning| matches!(&*warning.kind, "recovering" | "guest_waits"));
     // Copysets are created once enough chunkservers have registered.
-    let lacks =
-        total == 0 || healthy < total || status.warnings.iter().any(|warning| warning.kind == "recovering");
+    let lacks = total == 0 || healthy < total || is_settling;
     lacks.then(|| {
         let why: String = status.warnings.iter().map(|warning| format!("; {}", warning.text)).collect();
         format!("chunkservers_up={up} copysets={total} healthy={healthy}{why}")
@@ -285,6 +287,16 @@ mod tests {
         status.warnings = vec![Warning { kind: "down".into(), text: "chunkserver 3 is down".into() }];
         assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));
         assert!(missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down")));
+    }
+
+    #[test]
+    fn healthy_copysets_are_not_enough_while_a_guest_waits() {
+        let mut status = status();
+        status.copysets.retain(|copyset| copyset.state == "healthy");
+        assert_eq!(missing(&status), None);
+
+        status.warnings = vec![Warning { kind: "guest_waits".into(), text: "volume a has waited".into() }];
+        assert!(missing(&status).is_some_and(|missing| missing.ends_with("volume a has waited")));
     }
 
     #[test]
