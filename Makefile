@@ -157,12 +157,17 @@ install: paths
 	install -D -m 644 systemd/60-spline.rules "$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
 	install -D -m 644 -t "$(DESTDIR)$(PREFIX)/share/spline/monitoring" integrations/monitoring/*
 	install -D -m 755 -t "$(DESTDIR)$(PREFIX)/share/spline/libvirt" integrations/libvirt/hook
-	install -m 644 docs/*.md "$(DESTDIR)$(PREFIX)/share/doc/spline"
+	for page in $(patsubst docs/%,%,$(wildcard docs/*.md docs/*/*.md)); do \
+		install -D -m 644 docs/$$page "$(DESTDIR)$(PREFIX)/share/doc/spline/$$page" || exit 1; \
+	done
+	grep -v '^#' packaging/page-links | while read -r name page; do \
+		ln -sfn $$page "$(DESTDIR)$(PREFIX)/share/doc/spline/$$name" || exit 1; \
+	done
 	for name in $(CONFIGS); do \
 		test -e "$(DESTDIR)/etc/spline/$$name" || install -m 644 systemd/config/$$name "$(DESTDIR)/etc/spline/$$name" || exit 1; \
 	done
 	test -e "$(DESTDIR)/etc/spline/worker.toml" || install -m 600 systemd/config/worker.toml "$(DESTDIR)/etc/spline"
-	@test -n "$(DESTDIR)" || echo "installed; next: systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload, then see docs/systemd.md"
+	@test -n "$(DESTDIR)" || echo "installed; next: systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload, then see docs/install/single-host.md"
 
 # Puts the debug information where backtraces, gdb and perf look for it.
 install-debug: paths

@@ -42,7 +42,7 @@
 //!    [`EngineTraits::identity`] must differ from the identities of other engines.
 //! 2. `engine.rs`: add a variant to `Source`, which decides by the volume's name which engine serves it, and open and adopt volumes
 //!    in `Engines`.
-//! 3. `config.rs`: add the engine's settings, if it has any, and describe them in `docs/configuration.md`.
+//! 3. `config.rs`: add the engine's settings, if it has any, and describe them in `docs/reference/configuration.md`.
 //! 4. `cluster/mds/src/ops/volume.rs`: no volume of the cluster may have such a name.
 //! 5. `upgrade/message.rs` and `upgrade/version.rs`: only if the next process needs more than an open file (`Passed`, `Legacy`).
 //! 6. `cli/src/flags/value.rs`: accept the new kind of name. `nebd/src/frontend/vhost/serial.rs` and `cli/src/exports/nebd/files.rs` make serial numbers

@@ -364,7 +364,7 @@ impl ExportConfig {
         {
             bail!(
                 "plain NBD has no encryption and no passwords, so it listens on loopback only; serve other hosts over TLS \
-                 (docs/nbd-tls.md), or, on a network that you trust, use --allow-insecure or allow_insecure = true: listen_tcp={address}"
+                 (docs/guides/nbd-tls.md), or, on a network that you trust, use --allow-insecure or allow_insecure = true: listen_tcp={address}"
             );
         }
         ensure!(

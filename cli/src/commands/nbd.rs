@@ -107,7 +107,7 @@ fn export(wanted: NbdExportFlags) -> anyhow::Result<Exported> {
             && !address.ip().is_loopback()
         {
             eprintln!(
-                "warning: whoever reaches the port can use the volume, and nothing is encrypted; for TLS see docs/nbd-tls.md: \
+                "warning: whoever reaches the port can use the volume, and nothing is encrypted; for TLS see docs/guides/nbd-tls.md: \
                  address={address}"
             );
         }
@@ -206,7 +206,7 @@ pub struct NbdExportFlags {
     /// Listen on this TCP address; only on loopback, unless --allow-insecure is given
     #[arg(long, value_name = "ADDR")]
     pub tcp: Option<SocketAddr>,
-    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for TLS see docs/nbd-tls.md
+    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for TLS see docs/guides/nbd-tls.md
     #[arg(long)]
     pub allow_insecure: bool,
 }

@@ -1,4 +1,4 @@
-//! The bytes of data, lists and manifests. `docs/backup-format.md` describes them. Pure.
+//! The bytes of data, lists and manifests. `docs/reference/backup-format.md` describes them. Pure.
 
 use crate::key::{BackupId, Object, Writer};
 use aws_lc_rs::digest;

@@ -131,7 +131,7 @@ impl Listener {
             tracing::warn!(
                 %address,
                 "plain NBD is open to other hosts: whoever reaches the port can use the volume, and nothing is encrypted; \
-                 for TLS see docs/nbd-tls.md"
+                 for TLS see docs/guides/nbd-tls.md"
             );
         }
         net::listen(self.socket(), BACKLOG).with_context(|| format!("listen on {}", self.nbd_uri()))

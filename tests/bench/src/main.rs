@@ -1,4 +1,4 @@
-//! `make bench`: measures Spline and other servers, and writes the tables of docs/performance.md.
+//! `make bench`: measures Spline and other servers, and writes the tables of docs/reference/performance.md.
 
 use anyhow::Context;
 use clap::Parser;
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
 #[derive(Parser, Debug)]
-#[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --out docs/performance.md")]
+#[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --out docs/reference/performance.md")]
 struct Args {
     /// Number of rounds. The tables contain medians.
     #[arg(long, default_value_t = 5)]
@@ -65,7 +65,7 @@ struct Args {
     #[arg(long, default_value_t = 100)]
     chunkservers: u32,
     /// File for the tables, which are also printed
-    #[arg(long, default_value = "docs/performance.md")]
+    #[arg(long, default_value = "docs/reference/performance.md")]
     out: PathBuf,
 }
 

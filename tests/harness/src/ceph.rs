@@ -1,7 +1,7 @@
 //! A small Ceph cluster on loopback, from the packages of the distribution, for tests of RBD images.
 //!
 //! Called by suites that test such images. It has one monitor and as many OSDs as replicas, with authentication, and the user `spline` with
-//! the rights that docs/ceph.md names.
+//! the rights that docs/guides/ceph-rbd.md names.
 
 use crate::ports;
 use crate::process::Process;

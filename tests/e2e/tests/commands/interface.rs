@@ -104,7 +104,7 @@ fn commands_and_flags_stay() -> Result<()> {
 /// The tests of `manual` show that the pages name just the settings and metrics that the programs have.
 #[test]
 fn settings_and_metrics_stay() -> Result<()> {
-    let settings = rows("configuration.md")?.into_iter().filter_map(|row| {
+    let settings = rows("reference/configuration.md")?.into_iter().filter_map(|row| {
         let Some((table, program)) = row.section.split_once(" of ") else {
             return PROGRAMS
                 .contains(&&*row.section)
@@ -116,7 +116,7 @@ fn settings_and_metrics_stay() -> Result<()> {
     ensure_pinned("settings.txt", &settings.collect())?;
 
     let mut metrics = Names::new();
-    for row in rows("metrics.md")?.iter().filter(|row| row.name.starts_with("spline_")) {
+    for row in rows("reference/metrics.md")?.iter().filter(|row| row.name.starts_with("spline_")) {
         let labels = row.cells.get(1).context("no labels")?.split('`').skip(1).step_by(2);
         metrics.extend(labels.map(|label| format!("label {}.{label}", row.name)));
         metrics.insert(format!("metric {}", row.name));

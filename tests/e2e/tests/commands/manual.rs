@@ -51,7 +51,7 @@ fn printed(program: &str, config: &str) -> anyhow::Result<Table> {
 
 #[test]
 fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> {
-    let rows = rows("configuration.md")?;
+    let rows = rows("reference/configuration.md")?;
     // Keys without a default are printed only if they are set.
     let export =
         "[[export]]\nvolume = \"a\"\nlisten_unix = \"/a\"\nvhost_socket = \"/b\"\nvhost_threads = 1\n";
@@ -87,7 +87,7 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         for key in printed.keys() {
             ensure!(
                 described.contains_key(key.as_str()),
-                "docs/configuration.md lacks {key} under {section}"
+                "docs/reference/configuration.md lacks {key} under {section}"
             );
         }
         for (key, cells) in described {
@@ -138,7 +138,7 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
 
 #[test]
 fn every_metric_is_described() -> anyhow::Result<()> {
-    let rows = rows("metrics.md")?;
+    let rows = rows("reference/metrics.md")?;
     let described: BTreeSet<&str> =
         rows.iter().map(|row| row.name.as_str()).filter(|name| name.starts_with("spline_")).collect();
     let registered = registered()?;
@@ -147,7 +147,7 @@ fn every_metric_is_described() -> anyhow::Result<()> {
         matches!(rest, Some("" | "_seconds" | "_bytes"))
     };
     for metric in &registered {
-        ensure!(described.iter().any(|name| is_of(name, metric)), "docs/metrics.md lacks {metric}");
+        ensure!(described.iter().any(|name| is_of(name, metric)), "docs/reference/metrics.md lacks {metric}");
     }
     for name in described {
         ensure!(registered.iter().any(|metric| is_of(name, metric)), "there is no metric {name}");
@@ -157,7 +157,7 @@ fn every_metric_is_described() -> anyhow::Result<()> {
 
 #[test]
 fn metrics_are_described_as_they_are_served() -> anyhow::Result<()> {
-    let rows = rows("metrics.md")?;
+    let rows = rows("reference/metrics.md")?;
     let described: BTreeMap<&str, &str> =
         rows.iter().filter_map(|row| Some((row.name.as_str(), row.cells.first()?.as_str()))).collect();
     let dir = tempdir()?;
@@ -176,7 +176,7 @@ fn metrics_are_described_as_they_are_served() -> anyhow::Result<()> {
             };
             let name = if kind == "counter" { format!("{name}_total") } else { name.to_owned() };
             let said = described.get(name.as_str());
-            ensure!(said == Some(&kind), "docs/metrics.md says {said:?} of {name}, which is a {kind}");
+            ensure!(said == Some(&kind), "docs/reference/metrics.md says {said:?} of {name}, which is a {kind}");
             seen += 1;
         }
     }

@@ -25,7 +25,7 @@ fn every_alert_has_a_test_and_a_runbook() -> anyhow::Result<()> {
     for (file, start) in [
         ("alerts.yml", "runbook: monitoring.md#"),
         ("alerts.test.yml", "- alertname: "),
-        ("../../docs/monitoring.md", "### "),
+        ("../../docs/operations/monitoring.md", "### "),
     ] {
         let odd = &alerts ^ &named(file, start)?;
         ensure!(odd.is_empty(), "lines with {start:?} in {file} differ from the alerts: {odd:?}");

@@ -1,4 +1,4 @@
-//! Runs the commands of docs/cluster.md. They name ports, so they get a network namespace of their own.
+//! Runs the commands of docs/install/cluster.md. They name ports, so they get a network namespace of their own.
 
 use anyhow::{Context, ensure};
 use spline_harness::binaries;
@@ -29,7 +29,7 @@ fn blocks(page: &str) -> Vec<String> {
 
 #[test]
 fn the_page_works_as_written() -> anyhow::Result<()> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cluster.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/install/cluster.md");
     let blocks = blocks(&std::fs::read_to_string(page)?);
     let (build, rest) = blocks.split_first().context("shell blocks")?;
     // Skip the build: the binaries under test exist already, in another directory.

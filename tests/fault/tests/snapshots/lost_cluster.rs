@@ -1,4 +1,4 @@
-//! Follows docs/lost-cluster.md: a new cluster gets all volumes from the store alone.
+//! Follows docs/operations/lost-cluster.md: a new cluster gets all volumes from the store alone.
 
 use crate::site::{MIB, Model, id_of, objects};
 use crate::stage;
@@ -8,7 +8,7 @@ use spline_harness::{Cluster, binaries, tempdir, tool, wait_until};
 use std::path::Path;
 use std::process::Command;
 
-const PAGE: &str = include_str!("../../../../docs/lost-cluster.md");
+const PAGE: &str = include_str!("../../../../docs/operations/lost-cluster.md");
 
 /// Runs the commands in a part of the page. Only the store's directory is another one.
 fn follow(part: &str, cluster: &Cluster, store: &Path) -> anyhow::Result<()> {

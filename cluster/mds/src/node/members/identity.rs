@@ -57,7 +57,7 @@ impl Identity {
         let path = dir.join(FILE);
         let what = || {
             format!(
-                "can not tell which metadata server this is, see docs/metadata.md: path={}",
+                "can not tell which metadata server this is, see docs/operations/metadata-servers.md: path={}",
                 path.display()
             )
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Time limit for each step on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-const PAGE: &str = include_str!("../../../../../docs/migration.md");
+const PAGE: &str = include_str!("../../../../../docs/guides/migration.md");
 /// What libvirt needs in a container, and TCP instead of SSH. Only migrations use ports from 49152 on.
 const LIBVIRT: &str = r#"
 systemctl stop 'libvirtd*'

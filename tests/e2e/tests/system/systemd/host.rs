@@ -1,4 +1,4 @@
-//! A machine with Spline installed as in docs/systemd.md, and one guest with two disks that are files.
+//! A machine with Spline installed as in docs/install/single-host.md, and one guest with two disks that are files.
 
 use super::load::Load;
 use anyhow::{Context, ensure};

@@ -41,8 +41,8 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
     let mut machine = Machine::new()?;
     machine.boot()?;
     let said = install(&machine, &host::bin_dir()?)?;
-    ensure!(said.contains("/usr/share/doc/spline/systemd.md"), "says what to do next: {said}");
-    machine.run("test", &["-e", "/usr/share/doc/spline/systemd.md"])?;
+    ensure!(said.contains("/usr/share/doc/spline/install/single-host.md"), "says what to do next: {said}");
+    machine.run("test", &["-e", "/usr/share/doc/spline/install/single-host.md"])?;
     host::add_a_guest(&machine, "")?;
     let mut loads = host::loads(&machine)?;
 

@@ -1,4 +1,4 @@
-//! Runs the commands of docs/systemd.md on a machine.
+//! Runs the commands of docs/install/single-host.md on a machine.
 
 use super::host;
 use anyhow::{Context, ensure};
@@ -14,7 +14,7 @@ fn blocks(page: &str) -> Vec<String> {
 
 #[test]
 fn the_page_works_as_written() -> anyhow::Result<()> {
-    let page = std::fs::read_to_string(host::repository().join("docs/systemd.md"))?;
+    let page = std::fs::read_to_string(host::repository().join("docs/install/single-host.md"))?;
     let blocks = blocks(&page);
     let (first, rest) = blocks.split_first().context("shell blocks")?;
     ensure!(first == FIRST, "{first}");

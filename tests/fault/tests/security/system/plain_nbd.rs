@@ -39,7 +39,7 @@ fn other_hosts_need_allow_insecure() -> anyhow::Result<()> {
             let refused = disk.nbd("export", &["--tcp", address])?;
             let said = format!("{refused:?}");
             let helps =
-                ["--allow-insecure", "docs/nbd-tls.md", address].iter().all(|word| said.contains(word));
+                ["--allow-insecure", "docs/guides/nbd-tls.md", address].iter().all(|word| said.contains(word));
             ensure!(!refused.status.success() && helps, "{said}");
         }
         for (address, warns) in [("127.0.0.1:10809", false), ("0.0.0.0:10809", true)] {
